@@ -47,7 +47,7 @@ use self::{
     memory::MemorySplit,
     runner_proxy::RunnerProxy,
     scheduler_handle::SchedulerHandle,
-    shutdown::Shutdown,
+    shutdown::{RunningCalls, Shutdown},
     summary::{BoundAddresses, Summary, summary},
     task_groups::TaskGroups,
 };
@@ -83,10 +83,12 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     settings.remember_node_name();
     let components = Components::start(&settings, &stores, groups)?;
     let (proxy, runner_connections) = RunnerProxy::local(&groups.cleaning)?;
-    let capabilities = match settings.worker_slots {
+    let (capabilities, on_worker) = match settings.worker_slots {
         0 => None,
         _ => Some(worker::start(&settings, &stores, &components, proxy, groups).await?),
-    };
+    }
+    .unzip();
+    let calls = RunningCalls { on_worker, ..RunningCalls::default() };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
     let health = start_health(&settings, &stores, &components, groups);
@@ -110,7 +112,7 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     )
     .await?;
     load_sources(&stores, scheduler, &health).spawn_sampler(load, &groups.gossip);
-    let port = dependencies.port(gate, web_ui_router, client_tls, groups);
+    let port = dependencies.port(gate, web_ui_router, client_tls, &calls, groups);
     let port = port.with_local_clients(runner_connections);
     // `_backlog` keeps the socket open until the exit, so late clients queue and are not refused.
     let (listener, _backlog) = socket.listen()?;
@@ -121,6 +123,7 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
         scheduler,
         health: port.health(),
         port: port.serve(listener, &groups.services),
+        calls,
         drain_timeout: settings.drain_timeout,
         has_external_workers: OnceLock::new(),
     };

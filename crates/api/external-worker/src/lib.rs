@@ -26,7 +26,7 @@ use bbb_scheduler::{
     findings::{DEFAULT_IMAGE_DIFFERS, Unfitness},
 };
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
-use bbb_worker::{Coordinator, Executor, Settings, Slots, TaskReporter};
+use bbb_worker::{CallDrain, Coordinator, Executor, MAX_CALL_WAIT, Settings, Slots, TaskReporter};
 use tokio::sync::watch;
 
 use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Dialler};
@@ -49,6 +49,7 @@ pub struct ExternalWorker {
     tasks: TaskGroup,
     /// Why the worker takes no actions for now.
     unfit: watch::Sender<Option<Unfitness>>,
+    call_drain: CallDrain,
 }
 
 impl ExternalWorker {
@@ -61,6 +62,7 @@ impl ExternalWorker {
             cluster: Arc::new(ClusterClient::new(server)?),
             tasks: TaskGroup::new("link"),
             unfit: watch::Sender::default(),
+            call_drain: CallDrain::default(),
         })
     }
 
@@ -126,7 +128,13 @@ impl ExternalWorker {
         Ok(welcome.name.replacen(&format!("{SUFFIX}@"), "@", 1))
     }
 
-    /// Takes actions in `tasks` until a signal comes, and then lets them finish for up to `drain`.
+    /// How many calls of `run` the worker waits for before it stops.
+    pub fn awaited_calls(&self) -> usize {
+        self.call_drain.awaited()
+    }
+
+    /// Takes actions in `tasks` until a signal comes. Then it waits for its calls of `run`, and lets
+    /// its actions finish for up to `drain`.
     ///
     /// # Errors
     /// One line, if the cluster refuses the worker or a task of `tasks` fails. Running actions are
@@ -147,17 +155,23 @@ impl ExternalWorker {
         let executor = Killable { executor, stop: kill_switch.stop() };
         Slots::through(offer, Arc::new(self.dialler()), Arc::new(executor))
             .with_drain_timeout(drain)
+            .with_call_drain(self.call_drain.clone())
             .stepping_aside_while(self.unfit.subscribe())
             .start(tasks);
-        let outcome = tokio::select! {
-            signal = signals.next() => {
-                tracing::info!(signal, timeout = ?drain, "Draining; a second signal stops the worker at once");
-                tokio::select! {
-                    _ = tasks.shut_down(drain + STOP_GRACE) => {}
-                    signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
-                }
-                Ok(())
+        let stopping = async {
+            let signal = signals.next().await;
+            tracing::info!(signal, timeout = ?drain, "Draining; a second signal stops the worker at once");
+            let draining = async {
+                let _ = tokio::time::timeout(MAX_CALL_WAIT, self.call_drain.finish()).await;
+                tasks.shut_down(drain + STOP_GRACE).await
+            };
+            tokio::select! {
+                _ = draining => {}
+                signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
             }
+        };
+        let outcome = tokio::select! {
+            () = stopping => Ok(()),
             refusal = self.cluster.refused() => Err(anyhow::anyhow!(refusal)),
             failure = tasks.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
             failure = self.tasks.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),

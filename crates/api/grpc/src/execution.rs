@@ -32,7 +32,7 @@ use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Gate, Rights};
 use bbb_digest::Digest;
-use bbb_port::client;
+use bbb_port::{CallGuard, OpenCalls, client};
 use bbb_reapi::{
     RequestMetadata,
     proto::{
@@ -40,7 +40,7 @@ use bbb_reapi::{
         reapi::{ExecuteRequest, WaitExecutionRequest, execution_server},
     },
 };
-use bbb_scheduler::{Absence, Dispatch, End, OperationState, Stage, Watch};
+use bbb_scheduler::{Absence, Dispatch, End, OperationState, Progress, Stage, Watch};
 use bbb_tracker::{TrackedExecution, Tracker};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream, stream::BoxStream};
 use tokio::time;
@@ -84,6 +84,7 @@ pub struct Execution {
     logged_headers: Arc<LoggedHeaders>,
     reuse: Option<Arc<Reuse>>,
     cache: Arc<dyn CacheStateSource>,
+    running_calls: OpenCalls,
 }
 
 type Operations = BoxStream<'static, Result<Operation, Status>>;
@@ -100,6 +101,7 @@ impl Execution {
             logged_headers: Arc::default(),
             reuse: None,
             cache: Arc::new(CacheState::default()),
+            running_calls: OpenCalls::default(),
         }
     }
 
@@ -120,6 +122,13 @@ impl Execution {
     #[must_use]
     pub fn with_cache_state(self, cache: Arc<dyn CacheStateSource>) -> Self {
         Self { cache, ..self }
+    }
+
+    /// Counts the calls of `run` in `running_calls`, from their start until their clients have the
+    /// result.
+    #[must_use]
+    pub fn with_running_calls(self, running_calls: OpenCalls) -> Self {
+        Self { running_calls, ..self }
     }
 
     /// Converts into a tonic server.
@@ -147,10 +156,11 @@ impl execution_server::Execution for Execution {
             AdmissionOutcome::Finished(operation) => stream::iter([Ok(*operation)]).boxed(),
             AdmissionOutcome::Admitted(submission, pending, completion) => {
                 let action = submission.key.action;
+                let running_calls = submission.is_call().then(|| self.running_calls.clone());
                 let watch = self.dispatch.submit(*submission).await;
                 let mut watch = watch.map_err(|error| error.into_status())?;
                 let tracked = pending.map(|pending| pending.submitted(&watch.current()));
-                let updates = updates(watch, tracked, completion);
+                let updates = updates(watch, tracked, completion, running_calls);
                 if is_buck2 { withheld(updates, action).await? } else { updates }
             }
         };
@@ -167,7 +177,7 @@ impl execution_server::Execution for Execution {
         let caller = caller::of(request.extensions());
         let name = &request.get_ref().name;
         let watch = find(&self.gate, &*self.dispatch, &caller, Rights::READ, name).await?;
-        Ok(Response::new(updates(watch, None, Completion::default())))
+        Ok(Response::new(updates(watch, None, Completion::default(), None)))
     }
 }
 
@@ -198,9 +208,17 @@ fn updates(
     mut watch: Watch,
     tracked: Option<TrackedExecution>,
     completion: Completion,
+    running_calls: Option<OpenCalls>,
 ) -> Operations {
     watch.on_drop(Absence::Left);
-    let initial_state = OperationStream { watch, tracked, completion, next: NextUpdate::Current };
+    let initial_state = OperationStream {
+        watch,
+        tracked,
+        completion,
+        running_calls,
+        running: None,
+        next: NextUpdate::Current,
+    };
     stream::unfold(initial_state, |mut stream_state| async move {
         let state = match stream_state.next {
             NextUpdate::Current => Some(stream_state.watch.current()),
@@ -214,6 +232,12 @@ fn updates(
         };
         if let Some(tracked) = &mut stream_state.tracked {
             tracked.observe(&state);
+        }
+        if let Stage::Executing { progress: Progress::Running | Progress::Uploading, .. } =
+            state.stage
+            && let Some(running_calls) = stream_state.running_calls.take()
+        {
+            stream_state.running = running_calls.register();
         }
         if let Some(outputs) =
             stream_state.completion.outputs.take_if(|_| state.stage.is_completed())
@@ -242,6 +266,9 @@ struct OperationStream {
     watch: Watch,
     tracked: Option<TrackedExecution>,
     completion: Completion,
+    /// Where a call of `run` is to be counted once it has started.
+    running_calls: Option<OpenCalls>,
+    running: Option<CallGuard>,
     next: NextUpdate,
 }
 

@@ -48,20 +48,26 @@ impl Drain {
 /// Counts open calls as the receivers of a channel. The channel's value says whether counting has
 /// ended.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OpenCalls(watch::Sender<bool>);
+pub struct OpenCalls(watch::Sender<bool>);
 
 /// Counts as one open call until it is dropped.
-pub(crate) type CallGuard = watch::Receiver<bool>;
+pub type CallGuard = watch::Receiver<bool>;
 
 impl OpenCalls {
     /// Registers a call. Calls that start during the wait are not counted, or a busy node would
     /// never finish it.
-    pub(crate) fn register(&self) -> Option<CallGuard> {
+    pub fn register(&self) -> Option<CallGuard> {
         let is_finishing = *self.0.borrow();
         (!is_finishing).then(|| self.0.subscribe())
     }
 
-    async fn finish(&self) {
+    /// How many registered calls are open.
+    pub fn count(&self) -> usize {
+        self.0.receiver_count()
+    }
+
+    /// Waits for the calls that are open now.
+    pub async fn finish(&self) {
         self.0.send_replace(true);
         self.0.closed().await;
     }

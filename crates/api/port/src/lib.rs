@@ -36,7 +36,7 @@ mod window;
 
 pub use admission::{Admission, Usage};
 pub use application::{Application, CallKind, CallType, Classify, RequestHandler, Routes};
-pub use drain::Drain;
+pub use drain::{CallGuard, Drain, OpenCalls};
 pub use failure_log::OnRefusedNode;
 pub use health::{GrpcHealth, Health, HealthState};
 pub use inflow::{WaitBudget, WaitPermit};

@@ -43,6 +43,8 @@ pub(crate) struct LeasedTask {
     /// Whether the scheduler has taken the lease back. The task then gets no ticket, and its result
     /// is dropped.
     pub(crate) is_revoked: bool,
+    /// Makes a stopping node wait, if the task is a call that has started.
+    pub(crate) running_call: Option<bbb_port::CallGuard>,
 }
 
 impl LeasedTask {
@@ -53,6 +55,7 @@ impl LeasedTask {
             logs: None,
             is_uploading: false,
             is_revoked: false,
+            running_call: None,
         }
     }
 

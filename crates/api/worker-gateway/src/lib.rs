@@ -56,6 +56,8 @@ pub struct Gateway {
     pub images: Arc<dyn ImageSource>,
     /// The image that any worker may ask for.
     pub default_image: Option<String>,
+    /// Counts the calls of `run` on the attached workers, whose commands use this node.
+    pub running_calls: bbb_port::OpenCalls,
     /// Has one task for each attached worker.
     pub tasks: TaskGroup,
 }

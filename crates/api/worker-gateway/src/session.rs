@@ -324,6 +324,7 @@ impl Session {
             }
             FromWorker::Draining
             | FromWorker::CannotStore
+            | FromWorker::RefusesCalls(_)
             | FromWorker::Slots(_)
             | FromWorker::Runners(_) => {
                 return self.report(report);
@@ -354,6 +355,11 @@ impl Session {
         };
         leased.is_uploading |=
             matches!(report, FromWorker::Ran(..) | FromWorker::Progress(_, Progress::Uploading));
+        if matches!(report, FromWorker::Progress(_, Progress::Running))
+            && leased.task.submission.is_call()
+        {
+            leased.running_call = self.gateway.running_calls.register();
+        }
         // Clients may read the logs as soon as they learn that the command runs.
         if matches!(report, FromWorker::Progress(_, Progress::Running | Progress::Uploading))
             && let (None, Some(logs)) = (&leased.logs, &self.gateway.coordinator.logs)

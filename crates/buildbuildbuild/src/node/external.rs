@@ -17,6 +17,7 @@ use super::{
     data::open_disk,
     print_summary,
     runner_proxy::RunnerProxy,
+    shutdown::on_this_worker,
     worker::{ClusterAccess, start_executor},
 };
 use crate::{
@@ -57,7 +58,10 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     health::watch_sandbox(&worker.capabilities, &groups.services, report);
     process::spawn_memory_release(&groups.services);
     systemd::notify_ready(None, &groups.services);
+    let stopping = external.clone();
+    let awaited = || Some(stopping.awaited_calls()).filter(|calls| *calls > 0).map(on_this_worker);
     let outcome = tokio::select! {
+        never = systemd::announce_wait_for_calls(settings.drain_timeout, awaited) => match never {},
         outcome = external.serve(worker.offer, worker.executor, settings.drain_timeout, &groups.worker) => outcome,
         failure = groups.failed() => Err(anyhow::anyhow!("a background task of the worker failed: {failure}")),
     };

@@ -10,7 +10,7 @@ use std::{
 
 use bbb_node_rpc::work::ClusterDispatch;
 use bbb_rows::PoolRow;
-use bbb_scheduler::{Dispatch, Scheduler, Snapshot, is_external};
+use bbb_scheduler::{Dispatch, Scheduler, Snapshot, core::TurnAway, is_external};
 use bbb_tracker::pools;
 
 /// The implementation behind `Dispatch`.
@@ -72,11 +72,21 @@ impl SchedulerHandle {
 
     /// The scheduler's state, if this node runs it.
     pub(crate) async fn snapshot_if_leader(&self) -> Option<Snapshot> {
-        let scheduler = match self {
-            Self::Standalone(scheduler) => Arc::clone(scheduler),
-            Self::Cluster(dispatch) => dispatch.local_scheduler()?,
-        };
-        scheduler.snapshot().await.ok()
+        self.local_scheduler()?.snapshot().await.ok()
+    }
+
+    /// See [`Scheduler::stop_calls`]. Does nothing unless this node runs the scheduler.
+    pub(crate) async fn stop_calls(&self, which: TurnAway) {
+        if let Some(scheduler) = self.local_scheduler() {
+            scheduler.stop_calls(which).await;
+        }
+    }
+
+    fn local_scheduler(&self) -> Option<Arc<Scheduler>> {
+        match self {
+            Self::Standalone(scheduler) => Some(Arc::clone(scheduler)),
+            Self::Cluster(dispatch) => dispatch.local_scheduler(),
+        }
     }
 }
 

@@ -36,7 +36,8 @@ use crate::{
     health::{NodeHealth, WatchedBucket},
     node::{
         build_events::BuildEvents, insight::Insight, live_logs::NodeLogs, membership::Membership,
-        memory::MemorySplit, scheduler_handle::SchedulerHandle, task_groups::TaskGroups,
+        memory::MemorySplit, scheduler_handle::SchedulerHandle, shutdown::RunningCalls,
+        task_groups::TaskGroups,
     },
     operator::{
         NodeState, confirmation::Propagation, distrust, forget, identities, images::NodeImages,
@@ -100,6 +101,7 @@ impl ServiceDependencies<'_> {
         gate: Gate,
         web_ui: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
+        running_calls: &RunningCalls,
         groups: &TaskGroups,
     ) -> Port {
         let memory = self.memory;
@@ -119,9 +121,9 @@ impl ServiceDependencies<'_> {
         );
         let routes = self.operator_routes(gate.clone(), calls.clone(), Arc::clone(&tool_caches));
         let clients = self
-            .client_services(&budgets, gate.clone())
+            .client_services(&budgets, gate.clone(), running_calls)
             .with_outage_guard(outage, gate.clone())
-            .with_service(self.gateway(gate, groups).into_server())
+            .with_service(self.gateway(gate, running_calls, groups).into_server())
             .with_operator_routes(routes, route_rules::RULES)
             .with_other_protocol(Arc::new(tool_caches::ToolCacheProtocol(tool_caches)))
             .with_web_ui(web_ui);
@@ -151,7 +153,7 @@ impl ServiceDependencies<'_> {
     }
 
     /// All services for clients.
-    fn client_services(&self, budgets: &Budgets, gate: Gate) -> Services {
+    fn client_services(&self, budgets: &Budgets, gate: Gate, calls: &RunningCalls) -> Services {
         let Self { settings, scheduler, logs, .. } = *self;
         let dispatch = scheduler.dispatch();
         let execution = execution_settings(settings, scheduler, self.identities);
@@ -172,6 +174,7 @@ impl ServiceDependencies<'_> {
                 Execution::new(gate.clone(), Arc::clone(&dispatch), execution)
                     .with_tracker(self.tracker.clone())
                     .with_reuse(reuse)
+                    .with_running_calls(calls.of_clients.clone())
                     .with_cache_state(Arc::clone(self.distrust) as _)
                     .into_server(),
             )
@@ -181,13 +184,14 @@ impl ServiceDependencies<'_> {
     }
 
     /// The service for external workers.
-    fn gateway(&self, gate: Gate, groups: &TaskGroups) -> Gateway {
+    fn gateway(&self, gate: Gate, calls: &RunningCalls, groups: &TaskGroups) -> Gateway {
         Gateway {
             gate,
             dispatch: self.scheduler.dispatch(),
             coordinator: Arc::clone(self.coordinator),
             images: Arc::clone(&self.images.shared),
             default_image: self.settings.images.default.clone(),
+            running_calls: calls.on_external_workers.clone(),
             tasks: groups.scheduler.clone(),
         }
     }

@@ -3,6 +3,10 @@
 //! Clients retry a refused connection for only a few seconds. So everything that can take long
 //! happens first, while the port still serves every call (the drain), and the port closes moments
 //! before the process exits.
+//!
+//! Calls of `run` cannot be repeated, so the node waits for them before the drain. Until they have
+//! ended it remains a full member, because their commands need its port, and may need its scheduler
+//! and its slots.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -10,9 +14,11 @@ use std::{
 };
 
 use bbb_lifecycle::Signals;
-use bbb_port::{Drain, Health, HealthState};
+use bbb_port::{Drain, Health, HealthState, OpenCalls};
+use bbb_scheduler::core::TurnAway;
 use bbb_tiers::Tiers;
-use futures::FutureExt as _;
+use bbb_worker::{CallDrain, MAX_CALL_WAIT};
+use futures::{FutureExt as _, future::OptionFuture};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
@@ -36,6 +42,21 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// Longer than [`POLL_EVERY`], because each answer lists all workers.
 const POLL_SCHEDULER_EVERY: Duration = Duration::from_secs(1);
 
+/// How long the port stays open after the last call of `run`, so that its client can begin to
+/// download the outputs.
+const DOWNLOAD_GRACE: Duration = Duration::from_secs(2);
+
+/// The calls of `run` that a stopping node waits for.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RunningCalls {
+    /// Those of the node's worker; `None` if it has none.
+    pub(crate) on_worker: Option<CallDrain>,
+    /// Those whose clients are connected to this node.
+    pub(crate) of_clients: OpenCalls,
+    /// Those of the external workers that are connected to this node.
+    pub(crate) on_external_workers: OpenCalls,
+}
+
 /// The parts of a running node that take part in its stop.
 pub(crate) struct Shutdown<'a> {
     pub(crate) groups: &'a TaskGroups,
@@ -44,6 +65,7 @@ pub(crate) struct Shutdown<'a> {
     pub(crate) scheduler: &'a SchedulerHandle,
     pub(crate) health: Health,
     pub(crate) port: Drain,
+    pub(crate) calls: RunningCalls,
     pub(crate) drain_timeout: Duration,
     /// Whether the cluster had external workers when the drain began. They can reconnect to any
     /// other node, so a member without slots then counts as having workers.
@@ -65,12 +87,38 @@ impl Shutdown<'_> {
                 Err(anyhow::anyhow!("a background task of the node failed: {failure}"))
             }
         };
-        let deadline = Instant::now() + self.drain_timeout;
+        let stopping = async {
+            if outcome.is_ok() {
+                self.finish_calls().await;
+            }
+            let deadline = Instant::now() + self.drain_timeout;
+            self.drain(deadline).await;
+            self.close(deadline).await;
+        };
         tokio::select! {
-            () = async { self.drain(deadline).await; self.close(deadline).await } => {}
+            () = stopping => {}
             signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
         }
         outcome
+    }
+
+    /// Closes the worker to calls of `run`, and waits for those that are running now.
+    async fn finish_calls(&self) {
+        let RunningCalls { on_worker, of_clients, on_external_workers } = &self.calls;
+        let has_clients = of_clients.count() > 0;
+        let finishing = async {
+            let on_worker = OptionFuture::from(on_worker.as_ref().map(CallDrain::finish));
+            tokio::join!(on_worker, of_clients.finish(), on_external_workers.finish());
+            if has_clients {
+                sleep(DOWNLOAD_GRACE).await;
+            }
+        };
+        let awaited = || self.calls.describe();
+        tokio::select! {
+            _ = timeout(MAX_CALL_WAIT, finishing) => {}
+            _ = self.groups.failed() => {}
+            never = systemd::announce_wait_for_calls(self.drain_timeout, awaited) => match never {},
+        }
     }
 
     /// Announces the stop and finishes the work in progress. New actions go to other nodes or stay
@@ -82,6 +130,7 @@ impl Shutdown<'_> {
             // Check this before the failover, because a new leader starts without workers.
             let has_external = timeout(MIN_GRACE, self.scheduler.has_external_workers()).await;
             self.has_external_workers.get_or_init(|| has_external.unwrap_or(false));
+            let _ = timeout(MIN_GRACE, self.scheduler.stop_calls(TurnAway::Orphaned)).await;
             membership.set_leaving();
         }
         // The worker enforces the timeout itself, and needs a moment more to kill what still runs.
@@ -151,6 +200,9 @@ impl Shutdown<'_> {
     /// Closes the port, leaves the cluster and stops all remaining tasks.
     async fn close(&self, deadline: Instant) {
         let groups = self.groups;
+        if !self.has_successor().await {
+            let _ = timeout(MIN_GRACE, self.scheduler.stop_calls(TurnAway::All)).await;
+        }
         tracing::info!("Closing the port");
         groups.services.shut_down(STOP_GRACE).await;
         groups.recording.shut_down(STOP_GRACE).await;
@@ -172,6 +224,16 @@ impl Shutdown<'_> {
         }
     }
 
+    /// Whether another node is the leader, now that this one is leaving.
+    async fn has_successor(&self) -> bool {
+        let Some(membership) = self.membership else { return false };
+        let mut views = membership.view();
+        // A short drain ends before the node's own view shows that it is leaving.
+        let _ = timeout(MIN_GRACE, views.wait_for(|view| view.own().properties.is_leaving)).await;
+        let view = views.borrow();
+        view.leader().id != *view.me()
+    }
+
     fn has_other_workers(&self) -> bool {
         let Some(membership) = self.membership else { return false };
         let view = Arc::clone(&membership.view().borrow());
@@ -180,6 +242,26 @@ impl Shutdown<'_> {
             (other.properties.slots > 0 || has_external) && !other.properties.is_leaving
         })
     }
+}
+
+impl RunningCalls {
+    /// `None` if there are none. One call can count twice.
+    fn describe(&self) -> Option<String> {
+        let on_worker = self.on_worker.as_ref().map_or(0, CallDrain::awaited);
+        let (of_clients, on_external) = (self.of_clients.count(), self.on_external_workers.count());
+        let parts = [
+            (on_worker, on_this_worker(on_worker)),
+            (on_external, format!("{on_external} on its external workers")),
+            (of_clients, format!("{of_clients} of its clients")),
+        ];
+        let parts = parts.into_iter().filter(|(count, _)| *count > 0).map(|(_, text)| text);
+        Some(Vec::from_iter(parts).join(", ")).filter(|text| !text.is_empty())
+    }
+}
+
+/// Describes the calls of this process's worker.
+pub(super) fn on_this_worker(calls: usize) -> String {
+    format!("{calls} on this machine")
 }
 
 fn time_left(deadline: Instant) -> Duration {

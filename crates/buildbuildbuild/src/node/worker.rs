@@ -16,7 +16,9 @@ use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
-use bbb_worker::{ClusterProxy, Coordinator, Executor, LocalExecutor, RetryTerminated, Slots};
+use bbb_worker::{
+    CallDrain, ClusterProxy, Coordinator, Executor, LocalExecutor, RetryTerminated, Slots,
+};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
@@ -53,14 +55,15 @@ pub(super) struct StartedWorker<E> {
     metrics: WorkerSources,
 }
 
-/// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities.
+/// Starts the worker of a node, which attaches to the scheduler. Returns the probed capabilities,
+/// and the handle that closes the worker to calls.
 pub(super) async fn start(
     settings: &Settings,
     NodeStores { disk, tiers, memory, membership, .. }: &NodeStores,
     Components { coordinator, scheduler, offer, images, .. }: &Components,
     proxy: Arc<dyn ClusterProxy>,
     groups: &TaskGroups,
-) -> anyhow::Result<WorkerCapabilities> {
+) -> anyhow::Result<(WorkerCapabilities, CallDrain)> {
     let make_coordinator = |worker: &mut bbb_worker::Settings| {
         // Despite its name, `--download_concurrency` bounds the transfers to a bucket in both
         // directions.
@@ -83,8 +86,10 @@ pub(super) async fn start(
     if let Some(membership) = membership {
         slots = slots.stepping_aside_while(membership.unfit());
     }
+    let call_drain = CallDrain::default();
+    slots = slots.with_call_drain(call_drain.clone());
     slots.with_drain_timeout(settings.drain_timeout).start(&groups.worker);
-    Ok(worker.capabilities)
+    Ok((worker.capabilities, call_drain))
 }
 
 /// Starts the sandbox and all stages of a task.

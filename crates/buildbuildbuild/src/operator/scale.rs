@@ -80,23 +80,45 @@ fn demand(snapshot: &Snapshot, pool: &str, unfit_nodes: &[&str]) -> SlotDemand {
     // An autoscaler counts machines, so it must keep the unfit ones on top of those that work.
     let unfit_slots: u64 =
         workers.clone().filter(is_unfit).map(|it| u64::from(it.offer.slots)).sum();
-    let wanted_slots: u64 = queues.map(wanted).sum();
+    // A call needs its worker, and a job needs the worker that holds its runner, however few slots
+    // they use.
+    let with_jobs = workers.clone().filter(|it| it.serves_job() && !it.draining && !is_unfit(it));
+    let job_slots: u64 = with_jobs.map(|it| u64::from(it.offer.slots)).sum();
+    let wanted_slots = queues.map(wanted).sum::<u64>().max(job_slots);
+    let is_idle = |it: &&WorkerState| it.busy == 0 && !it.serves_job() && !it.draining;
     let name = |worker: &WorkerState| worker.offer.name.clone();
     SlotDemand {
         queued,
         running,
         slots,
         desired_slots: if wanted_slots == 0 { 0 } else { wanted_slots + unfit_slots },
-        idle_workers: workers.clone().filter(|it| it.busy == 0 && !it.draining).map(name).collect(),
+        idle_workers: workers.clone().filter(is_idle).map(name).collect(),
         workers: workers.filter(|it| !is_unfit(it)).map(name).collect(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bbb_scheduler::{Platform, WorkerOffer};
+    use bbb_scheduler::{Platform, RunnerState, WorkerOffer};
 
     use super::*;
+
+    #[test]
+    fn keeps_the_workers_that_have_a_call_or_hold_a_runner() {
+        let worker = |name, calls, is_held| WorkerState {
+            offer: WorkerOffer::of(name, 4),
+            busy: 0,
+            draining: false,
+            quarantine_reason: None,
+            findings: Default::default(),
+            calls,
+            runners: vec![RunnerState { is_held, ..RunnerState::default() }],
+        };
+        let workers =
+            vec![worker("call", 1, false), worker("held", 0, true), worker("idle", 0, false)];
+        let demand = demand(&Snapshot { workers, ..Snapshot::default() }, "", &[]);
+        assert_eq!((demand.desired_slots, demand.idle_workers), (8, vec!["idle".into()]));
+    }
 
     #[test]
     fn sums_the_queues_of_one_pool_and_names_its_idle_workers() {
@@ -107,6 +129,7 @@ mod tests {
             draining,
             quarantine_reason: None,
             findings: Default::default(),
+            calls: 0,
             runners: Vec::new(),
         };
         let queue = |queued, executing, wanted_slots| QueueState {

@@ -29,6 +29,9 @@
 //! and ignores states after the first final one, so its clients see one outcome. An action can run
 //! twice while views differ or a worker is late. `bbb-sim` checks that such duplicates end once the
 //! cluster has recovered.
+//!
+//! A call of `run` must not run twice, so a resubmitted one is never queued unless the previous
+//! scheduler has resigned without leasing it ([`FromScheduler::Resigned`]).
 
 mod accepting;
 mod batches;

@@ -35,6 +35,9 @@ pub enum FromScheduler {
     Unknown(OperationId),
     /// The submission was refused for this reason. Retry later.
     Refused(OperationId, String),
+    /// The scheduler has stopped, and has sent the last state of each watched operation. It has
+    /// leased none of the submissions that it has not answered.
+    Resigned,
 }
 
 /// The accepting node's record of an operation.
@@ -42,6 +45,6 @@ pub enum FromScheduler {
 pub struct FoundOperation {
     /// The last state that the node knows.
     pub state: Arc<OperationState>,
-    /// The data needed to resubmit the operation; `None` if it has ended.
+    /// The data needed to resubmit the operation; `None` if it has ended or is a call.
     pub submission: Option<Box<Submission>>,
 }

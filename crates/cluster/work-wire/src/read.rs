@@ -199,7 +199,10 @@ impl Read<proto::OperationState> for Arc<OperationState> {
                     Some(read(executing.attempt_id)?)
                 },
             },
-            Wire::Completed(proto::Completed { at_us, end }) => {
+            Wire::Completed(proto::Completed { at_us, is_not_started: true, .. }) => {
+                Stage::Completed { at: time(at_us)?, end: End::Failed(Failure::NotStarted) }
+            }
+            Wire::Completed(proto::Completed { at_us, end, .. }) => {
                 Stage::Completed { at: time(at_us)?, end: required("end", end)? }
             }
         };
@@ -253,6 +256,9 @@ impl Read<proto::NodeSaying> for ToScheduler {
 impl Read<proto::SchedulerSaying> for FromScheduler {
     fn read(message: proto::SchedulerSaying) -> Result<Self, Malformed> {
         use proto::scheduler_saying::Saying;
+        if message.has_resigned {
+            return Ok(Self::Resigned);
+        }
         let id = read(message.id)?;
         Ok(match message.saying.ok_or(Malformed("saying"))? {
             Saying::State(state) => Self::State(id, read(state)?),
@@ -334,6 +340,9 @@ impl Read<proto::Report> for FromWorker {
         }
         if let Some(runners) = message.runners {
             return Ok(Self::Runners(runners.into()));
+        }
+        if let Some(last_received) = message.refuses_calls_after {
+            return Ok(Self::RefusesCalls(Lease(last_received)));
         }
         if let Some(slots) = message.slots {
             return Ok(Self::Slots(slots));
@@ -428,7 +437,8 @@ impl Read<proto::SnapshotResponse> for Snapshot {
 
 impl Read<proto::WorkerState> for WorkerState {
     fn read(message: proto::WorkerState) -> Result<Self, Malformed> {
-        let proto::WorkerState { offer, busy, is_draining, trouble, findings, runners } = message;
+        let proto::WorkerState { offer, busy, is_draining, trouble, findings, calls, runners } =
+            message;
         let findings = findings.unwrap_or_default().into();
         Ok(Self {
             offer: required("offer", offer)?,
@@ -436,6 +446,7 @@ impl Read<proto::WorkerState> for WorkerState {
             draining: is_draining,
             quarantine_reason: trouble,
             findings,
+            calls,
             runners: runners.unwrap_or_default().into(),
         })
     }

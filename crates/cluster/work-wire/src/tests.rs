@@ -120,6 +120,7 @@ fn states() -> Vec<Arc<OperationState>> {
         Failure::Attempts(AttemptHistory(vec!["one".into(), "two".into()])),
         Failure::Cancelled("so".into()),
         Failure::Starved(Duration::from_secs(9)),
+        Failure::NotStarted,
     ];
     let ends = failures.into_iter().map(End::Failed).chain([End::Decided("response".into())]);
     let completed = ends.map(|end| Stage::Completed { at: moment(3), end });
@@ -165,7 +166,11 @@ fn operation_messages_round_trip() {
         assert_round_trip::<_, proto::NodeSaying>(message);
     }
     let states = states().into_iter().map(|state| FromScheduler::State(ID, state));
-    let others = [FromScheduler::Unknown(ID), FromScheduler::Refused(ID, "full".into())];
+    let others = [
+        FromScheduler::Unknown(ID),
+        FromScheduler::Refused(ID, "full".into()),
+        FromScheduler::Resigned,
+    ];
     for message in states.chain(others) {
         assert_round_trip::<_, proto::SchedulerSaying>(message);
     }
@@ -200,6 +205,7 @@ fn worker_messages_round_trip() {
         FromWorker::Returned(lease),
         FromWorker::Draining,
         FromWorker::CannotStore,
+        FromWorker::RefusesCalls(Lease(0)),
         FromWorker::Activity(Lease(5), "pulling".into()),
         FromWorker::Activity(Lease(5), "".into()),
         FromWorker::AwaitsImage(Lease(5), true),
@@ -260,6 +266,7 @@ fn answers_round_trip() {
             draining: true,
             quarantine_reason: Some("slow".into()),
             findings: [("disk_full".into(), "/cache".into())].into(),
+            calls: 2,
             runners: vec![runner()],
         }],
         queues: vec![QueueState {

@@ -190,7 +190,9 @@ impl From<&OperationState> for proto::OperationState {
                 })
             }
             Stage::Completed { at, end } => {
-                Wire::Completed(proto::Completed { at_us: time_us(*at), end: Some(end.into()) })
+                let is_not_started = *end == End::Failed(Failure::NotStarted);
+                let end = Some(end.into());
+                Wire::Completed(proto::Completed { at_us: time_us(*at), end, is_not_started })
             }
         };
         Self {
@@ -220,6 +222,7 @@ impl From<&End> for proto::completed::End {
             }
             End::Failed(Failure::Cancelled(why)) => Self::Cancelled(why.to_string()),
             End::Failed(Failure::Starved(waited)) => Self::StarvedMs(ms(*waited)),
+            End::Failed(failure @ Failure::NotStarted) => Self::Cancelled(failure.to_string()),
         }
     }
 }
@@ -253,13 +256,15 @@ impl Write<proto::NodeSaying> for ToScheduler {
 impl Write<proto::SchedulerSaying> for FromScheduler {
     fn write(self) -> Option<proto::SchedulerSaying> {
         use proto::scheduler_saying::Saying;
+        let has_resigned = self == Self::Resigned;
         let (operation, saying) = match self {
+            Self::Resigned => (OperationId(0), Saying::Unknown(proto::Unknown {})),
             Self::Alive => return None,
             Self::State(operation, state) => (operation, Saying::State((&*state).into())),
             Self::Unknown(operation) => (operation, Saying::Unknown(proto::Unknown {})),
             Self::Refused(operation, why) => (operation, Saying::Refused(why)),
         };
-        Some(proto::SchedulerSaying { id: id(operation), saying: Some(saying) })
+        Some(proto::SchedulerSaying { id: id(operation), saying: Some(saying), has_resigned })
     }
 }
 
@@ -341,6 +346,10 @@ impl Write<proto::Report> for FromWorker {
             }
             Self::Runners(runners) => {
                 message.runners = Some(runners.into());
+                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
+            }
+            Self::RefusesCalls(last_received) => {
+                message.refuses_calls_after = Some(last_received.0);
                 (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
             }
             Self::Slots(slots) => {
@@ -431,11 +440,26 @@ impl From<Snapshot> for proto::SnapshotResponse {
 
 impl From<WorkerState> for proto::WorkerState {
     fn from(worker: WorkerState) -> Self {
-        let WorkerState { offer, busy, draining, quarantine_reason: trouble, findings, runners } =
-            worker;
+        let WorkerState {
+            offer,
+            busy,
+            draining,
+            quarantine_reason: trouble,
+            findings,
+            calls,
+            runners,
+        } = worker;
         let runners = Some(runners.into());
         let findings = Some(findings.into());
-        Self { offer: Some(offer.into()), busy, is_draining: draining, trouble, findings, runners }
+        Self {
+            offer: Some(offer.into()),
+            busy,
+            is_draining: draining,
+            trouble,
+            findings,
+            calls,
+            runners,
+        }
     }
 }
 

@@ -7,7 +7,8 @@
 //! - A slot holds one task at a time.
 //! - Every collection is bounded; see [`Limits`].
 //! - A decision takes time logarithmic in queue length and worker count, and linear in the number
-//!   of queues that one worker serves.
+//!   of queues that one worker serves. Placing a call takes time linear in the number of workers
+//!   and runners.
 //!
 //! `now` must never decrease. The driver must call [`Core::tick`] at [`Core::next_deadline`], and
 //! at least every second so that the core can distinguish a pause of this process from silent
@@ -44,6 +45,7 @@ mod health_record;
 mod hints;
 mod images;
 mod intake;
+mod jobs;
 mod known_good;
 mod limits;
 mod locality;
@@ -79,9 +81,11 @@ use std::{
 };
 
 use action_queue::{ActionQueue, QueueKey};
+pub use calls::TurnAway;
 use fair_queue::OperationSeq;
 use health_check::HealthCheck;
 use hints::OfferedHints;
+use jobs::Jobs;
 use known_good::KnownGood;
 use limits::STALLED_AFTER;
 pub use limits::{Limits, MAX_ATTEMPTS};
@@ -149,8 +153,8 @@ pub struct Core {
     finished_bytes: usize,
     /// How many operations are leased or await their worker.
     executing: usize,
-    /// How many operations are kept out of their queues, because their clients have left or their
-    /// identity is at its slot limit.
+    /// How many operations are kept out of their queues, because their clients have left, their
+    /// identity is at its slot limit, or they are calls that wait for a runner.
     parked: usize,
     queues: BTreeMap<QueueId, ActionQueue>,
     queue_ids: HashMap<QueueKey, QueueId>,
@@ -158,6 +162,10 @@ pub struct Core {
     idle_queues: BTreeSet<QueueId>,
     /// The queues that hold calls of the subcommand `run`; see `calls.rs`.
     call_queues: BTreeSet<QueueId>,
+    /// The calls that wait for the runners of their jobs.
+    jobs: Jobs,
+    /// Set once the scheduler is about to stop. It then leases no call.
+    turns_away: Option<TurnAway>,
     workers: BTreeMap<WorkerId, Worker>,
     worker_names: HashMap<Arc<str>, WorkerId>,
     /// Routing hints: platform properties that an action requires only if some worker offers them.
@@ -218,6 +226,7 @@ impl Core {
                 TimerOwner::Operation(seq) => self.on_operation_timer(now, seq),
                 TimerOwner::Worker(id) => self.on_worker_timer(now, id),
                 TimerOwner::ActionQueue(id) => self.on_queue_timer(now, id),
+                TimerOwner::Jobs => self.on_jobs_timer(now),
             }
         }
     }

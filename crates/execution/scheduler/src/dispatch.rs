@@ -193,6 +193,15 @@ pub struct WorkerState {
     pub quarantine_reason: Option<String>,
     /// The worker's other health findings.
     pub findings: crate::findings::WorkerFindings,
+    /// How many calls it has, also those that have no runner yet.
+    pub calls: u32,
     /// Its runners, busy or idle.
     pub runners: Vec<crate::RunnerState>,
+}
+
+impl WorkerState {
+    /// Whether it has a call, or holds a runner for the next call of a job.
+    pub fn serves_job(&self) -> bool {
+        self.calls > 0 || self.runners.iter().any(|runner| runner.is_busy || runner.is_held)
+    }
 }

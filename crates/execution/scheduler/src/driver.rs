@@ -23,7 +23,7 @@ use crate::{
     OperationFilter, OperationId, OperationState, Page, Snapshot, Stage, StageKind, Submission,
     SystemIds, ToWorker, Watch, WorkerConnection, WorkerOffer,
     connection::HEARTBEAT_EVERY,
-    core::{Core, Effect, Limits, Now, WorkerId},
+    core::{Core, Effect, Limits, Now, TurnAway, WorkerId},
 };
 
 /// Capacity of the request channel. Senders wait while it is full.
@@ -34,6 +34,9 @@ const TICK_EVERY: Duration = Duration::from_secs(1);
 
 /// A worker with this many unread messages gets no heartbeat.
 const HEARTBEAT_BACKLOG: usize = 2;
+
+/// How long a lease may take to reach its worker.
+const LEASE_ARRIVES_WITHIN: Duration = Duration::from_millis(500);
 
 /// The largest page of a list.
 const MAX_PAGE: usize = 1000;
@@ -60,6 +63,7 @@ enum Request {
     /// Carries the version that the caller already has.
     History(u64, Reply<Option<History>>),
     Restore(Box<History>, Reply<()>),
+    StopCalls(TurnAway, Reply<bool>),
 }
 
 type Reply<T> = oneshot::Sender<T>;
@@ -91,6 +95,18 @@ impl Scheduler {
     /// [`DispatchError::Stopped`] if this one is gone.
     pub async fn restore(&self, history: History) -> Result<(), DispatchError> {
         self.call(|reply| Request::Restore(Box::new(history), reply)).await
+    }
+
+    /// Before this scheduler stops: leases no further calls, and gives `which` of the queued ones
+    /// back to their clients.
+    ///
+    /// The next scheduler would have to fail a call whose lease has not reached its worker. So this
+    /// waits briefly if there may be one.
+    pub async fn stop_calls(&self, which: TurnAway) {
+        let has_new_lease = self.call(|reply| Request::StopCalls(which, reply)).await;
+        if has_new_lease.unwrap_or(false) {
+            time::sleep(LEASE_ARRIVES_WITHIN).await;
+        }
     }
 
     /// The scheduler's history, also after it has stopped. `None` if the history still has the
@@ -321,6 +337,11 @@ impl Driver {
             Request::History(known, reply) => {
                 let history = self.core.history();
                 drop(reply.send((history.version() != known).then(|| history.clone())));
+            }
+            Request::StopCalls(which, reply) => {
+                let has_new_lease = self.core.stop_calls(now, which);
+                self.apply_effects();
+                let _ = reply.send(has_new_lease);
             }
             Request::Restore(history, reply) => {
                 self.core.restore(*history);

@@ -98,6 +98,9 @@ pub enum Failure {
     /// The operation exceeded the maximum queue time.
     #[error("no worker slot became free for the operation in {} hours: add workers or retry later", .0.as_secs() / 3600)]
     Starved(std::time::Duration),
+    /// A stopping scheduler has given a queued call back, so its client can safely send it again.
+    #[error("the call has not started, because a node is stopping: send it again")]
+    NotStarted,
 }
 
 /// The history of attempts: why each one failed, in order.

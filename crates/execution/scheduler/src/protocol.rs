@@ -69,9 +69,10 @@ impl WorkerOffer {
 
     /// The most leases that the worker is granted at once.
     pub fn max_leases(&self) -> u32 {
-        let slots = self.slots.max(self.max_slots);
-        // A worker has at most one call more than slots.
-        slots.saturating_mul(2).saturating_add(self.prefetch).saturating_add(MAX_AWAITING_IMAGE + 1)
+        let largest = Self::of("", self.slots.max(self.max_slots));
+        [self.prefetch, MAX_AWAITING_IMAGE, largest.max_calls(), largest.reserved_calls()]
+            .into_iter()
+            .fold(largest.slots, u32::saturating_add)
     }
 
     /// An offer without platform properties, prefetching or resource capacity.
@@ -92,7 +93,7 @@ pub const MAX_WARM_TASKS: usize = 8;
 
 /// Identifies one grant of a task to a worker. Leases strictly increase within a scheduler, so a
 /// report about a revoked grant cannot be mistaken for one about its successor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Lease(pub u64);
 
 /// A message from the scheduler to a worker.
@@ -153,6 +154,9 @@ pub enum FromWorker {
     Findings(WorkerFindings),
     /// All current runners of the worker.
     Runners(Vec<RunnerState>),
+    /// The worker takes no further calls, but still takes actions. It starts no call that it gets
+    /// under a later lease than this one, the latest of a [`ToWorker::Run`] that it has received.
+    RefusesCalls(Lease),
 }
 
 /// The result of a probe: an action that has passed before, executed again to test a worker.

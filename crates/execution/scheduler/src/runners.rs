@@ -14,6 +14,9 @@ pub const MAX_RUNNERS: usize = 128;
 /// Even a worker with one slot serves this many calls at once.
 const MIN_CALLS: u32 = 2;
 
+/// A worker has one reserved place for this many ordinary ones.
+const CALLS_PER_RESERVED: u32 = 4;
+
 /// What a [`Submission`] asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SubmissionKind {
@@ -103,5 +106,10 @@ impl WorkerOffer {
     /// How many calls the worker serves at once, beside the actions in its slots.
     pub fn max_calls(&self) -> u32 {
         self.slots.max(MIN_CALLS)
+    }
+
+    /// How many further calls it serves for callers that have no other.
+    pub(crate) fn reserved_calls(&self) -> u32 {
+        self.max_calls().div_ceil(CALLS_PER_RESERVED)
     }
 }

@@ -57,7 +57,7 @@ pub use run::runners::{ClusterProxy, OnBuild};
 pub use run::{FinishedCommand, Runner, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;
-pub use slots::{Attach, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
+pub use slots::{Attach, CallDrain, MAX_CALL_WAIT, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
 pub use stage::image::StagedImage;
 pub use stage::input_layer::{InputLayer, ObservedReads};
 pub use stage::prepared::PreparedAction;

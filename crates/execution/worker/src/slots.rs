@@ -5,6 +5,7 @@
 //! executors hang, and silence means that the worker itself is down.
 
 mod auto;
+mod call_drain;
 mod connection;
 mod probing;
 mod retained;
@@ -31,7 +32,11 @@ use self::{
     task_table::{Effect, TaskId, TaskTable},
     warming::Warming,
 };
-pub use self::{auto::MAX_SLOTS_PER_CORE, connection::Attach};
+pub use self::{
+    auto::MAX_SLOTS_PER_CORE,
+    call_drain::{CallDrain, MAX_CALL_WAIT},
+    connection::Attach,
+};
 use crate::{Executor, TaskReporter, executor::TaskUpdate};
 
 /// How long a finished task waits for its remaining work to stop. Longer than any kill takes; the
@@ -61,6 +66,7 @@ pub struct Slots {
     dispatch: Arc<dyn Attach>,
     executor: Arc<dyn Executor>,
     drain: Duration,
+    call_drain: CallDrain,
     unfit: watch::Receiver<Option<Unfitness>>,
 }
 
@@ -86,6 +92,7 @@ impl Slots {
             dispatch,
             executor,
             drain: DEFAULT_DRAIN_TIMEOUT,
+            call_drain: CallDrain::default(),
             unfit: watch::channel(None).1,
         }
     }
@@ -103,6 +110,12 @@ impl Slots {
         self
     }
 
+    /// Lets `call_drain` close the worker to calls.
+    #[must_use]
+    pub fn with_call_drain(self, call_drain: CallDrain) -> Self {
+        Self { call_drain, ..self }
+    }
+
     /// Starts accepting tasks and runs them in `tasks`. On shutdown, tasks whose commands have not
     /// started return to the scheduler and the others finish. Tasks that outlast the drain timeout
     /// are killed and returned too.
@@ -115,6 +128,7 @@ impl Slots {
             connection: Connection::new(self.dispatch, self.offer),
             executor: self.executor,
             drain: self.drain,
+            call_drain: self.call_drain,
             unfit: self.unfit,
             handles: HashMap::new(),
             warming: Warming::default(),
@@ -158,6 +172,7 @@ struct WorkerLoop {
     connection: Connection,
     executor: Arc<dyn Executor>,
     drain: Duration,
+    call_drain: CallDrain,
     unfit: watch::Receiver<Option<Unfitness>>,
     handles: HashMap<TaskId, TaskHandle>,
     warming: Warming,
@@ -184,9 +199,11 @@ impl WorkerLoop {
         let mut ticks = time::interval(TICK_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut shutdown = ShutdownPhase::Serving;
+        let mut call_drain_requests = self.call_drain.requests();
         loop {
             tokio::select! {
                 biased;
+                Ok(()) = call_drain_requests.changed() => self.table.refuse_calls(),
                 () = stop.requested(), if matches!(shutdown, ShutdownPhase::Serving) => {
                     self.table.drain();
                     shutdown = ShutdownPhase::Draining(Instant::now() + self.drain);
@@ -207,6 +224,7 @@ impl WorkerLoop {
                 },
             }
             self.apply_effects();
+            self.call_drain.set_left(self.table.calls_left());
             if self.handles.is_empty() && !self.table.is_draining() {
                 self.warming.start_next(&self.executor, &self.tasks);
             }

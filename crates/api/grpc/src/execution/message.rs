@@ -260,7 +260,7 @@ fn failure_message(failure: &Failure) -> rpc::Status {
         Failure::Unsatisfiable(_) => status::failed_precondition(what),
         Failure::Attempts(_) => status::internal(what),
         Failure::Cancelled(_) => status::cancelled(what),
-        Failure::Starved(_) => status::unavailable(what),
+        Failure::Starved(_) | Failure::NotStarted => status::unavailable(what),
     };
     status.into_message()
 }

@@ -34,7 +34,7 @@ use super::{
     table::{LimitReached, OperationTable, TableEffect, TableLimits},
     tag::NodeTag,
     terms::SchedulerTerms,
-    transport::{OPEN_TIMEOUT, REQUEST_TIMEOUT, SILENCE_TIMEOUT},
+    transport::{OPEN_TIMEOUT, REQUEST_TIMEOUT, RESIGN_TIMEOUT, SILENCE_TIMEOUT},
 };
 
 /// Capacity of the request channel. Senders wait while it is full.
@@ -124,6 +124,9 @@ pub(super) struct AcceptingTask {
     last_open_failed: bool,
     /// The node that the stream connects to.
     scheduler: MemberId,
+    /// Set while the stream still connects to the previous scheduler, whose last messages say which
+    /// calls have not started: the end of that wait.
+    resigns_by: Option<Instant>,
     /// The names of all current members.
     member_names: BTreeSet<Arc<str>>,
     next_heartbeat: Instant,
@@ -157,6 +160,7 @@ impl AcceptingTask {
             connection: Connection::Down { reconnect_at: started },
             last_open_failed: false,
             scheduler: seen.leader().id.clone(),
+            resigns_by: None,
             member_names: member_names(&seen),
             next_heartbeat: started,
             tag: NodeTag::of_node(&seen.me().name),
@@ -169,7 +173,8 @@ impl AcceptingTask {
 
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>, stop: Stop) {
         loop {
-            let has_pending_messages = self.table.has_pending_messages();
+            let has_pending_messages =
+                self.table.has_pending_messages() && self.resigns_by.is_none();
             let deadline = self.deadline();
             tokio::select! {
                 biased;
@@ -211,10 +216,8 @@ impl AcceptingTask {
 
     /// The time of the next heartbeat or table timer.
     fn deadline(&self) -> Instant {
-        match self.table.next_deadline() {
-            Some(at) => self.next_heartbeat.min(self.started + at),
-            None => self.next_heartbeat,
-        }
+        let of_table = self.table.next_deadline().map(|at| self.started + at);
+        [of_table, self.resigns_by].into_iter().flatten().fold(self.next_heartbeat, Ord::min)
     }
 
     /// Updates the member names, and reconnects if the scheduler has moved.
@@ -225,13 +228,19 @@ impl AcceptingTask {
         if self.scheduler != *scheduler {
             tracing::debug!(node = %scheduler.name, "Scheduler changed; resubmitting operations");
             self.scheduler = scheduler.clone();
-            self.disconnect(Instant::now());
+            if matches!(self.connection, Connection::Up { .. }) && self.table.has_unstarted_calls()
+            {
+                self.resigns_by.get_or_insert(Instant::now() + RESIGN_TIMEOUT);
+            } else {
+                self.disconnect(Instant::now());
+            }
         }
     }
 
     /// Drops the stream and schedules the next attempt.
     fn disconnect(&mut self, reconnect_at: Instant) {
         self.connection = Connection::Down { reconnect_at };
+        self.resigns_by = None;
         self.table.disconnected();
     }
 
@@ -378,6 +387,9 @@ impl AcceptingTask {
         let (now, at) = (self.now(), Instant::now());
         self.handle_dropped_watches();
         self.table.tick(now);
+        if self.resigns_by.is_some_and(|by| by <= at) {
+            self.disconnect(at);
+        }
         if at < self.next_heartbeat {
             return;
         }
@@ -467,10 +479,8 @@ impl Connection {
             Self::Opening(opening) => StreamEvent::Opened(opening.await),
             Self::Up { stream: StreamEnds { to, from }, .. } => tokio::select! {
                 biased;
-                permit = to.reserve(), if has_pending_messages => match permit {
-                    Ok(_) => StreamEvent::Writable,
-                    Err(_) => StreamEvent::Received(None),
-                },
+                // If the scheduler has closed the stream, its last messages are still to be read.
+                Ok(_) = to.reserve(), if has_pending_messages => StreamEvent::Writable,
                 message = from.recv() => StreamEvent::Received(message),
             },
         }

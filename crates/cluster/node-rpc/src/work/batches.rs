@@ -113,7 +113,7 @@ pub(super) fn state_bytes(state: &OperationState) -> usize {
         Stage::Completed { end: End::Failed(failure), .. } => match failure {
             Failure::Unsatisfiable(why) | Failure::Cancelled(why) => why.len(),
             Failure::Attempts(history) => history.0.iter().map(String::len).sum(),
-            Failure::Starved(_) => 0,
+            Failure::Starved(_) | Failure::NotStarted => 0,
         },
         Stage::Queued(_) | Stage::Executing { .. } => 0,
     };
@@ -189,6 +189,7 @@ impl StreamItem for FromWorker {
     fn bytes(&self) -> usize {
         match self {
             Self::Done(_, outcome) => ITEM_BYTES + outcome_bytes(outcome),
+            Self::Runners(runners) => ITEM_BYTES * (1 + runners.len()),
             _ => SMALL_ITEM_BYTES,
         }
     }

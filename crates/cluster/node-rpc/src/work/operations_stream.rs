@@ -25,7 +25,10 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{FromScheduler, SchedulerContact, StreamEnds, ToScheduler, transport::SILENCE_TIMEOUT};
+use super::{
+    FromScheduler, SchedulerContact, StreamEnds, ToScheduler,
+    transport::{RESIGN_TIMEOUT, SILENCE_TIMEOUT},
+};
 
 /// With this many unsent replies, no further events are processed.
 const MAX_REPLIES: usize = 64;
@@ -82,7 +85,7 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             biased;
-            () = stop.requested() => return,
+            () = stop.requested() => break,
             _ = heartbeat.tick() => {
                 if last_received.elapsed() > SILENCE_TIMEOUT {
                     tracing::debug!("Submitting node missed its heartbeats; closing its stream");
@@ -106,7 +109,7 @@ pub(super) async fn run(
                         contact.iter().for_each(SchedulerContact::record);
                         match operations.handle(message).await {
                             Ok(change) => change,
-                            Err(Stopped) => return,
+                            Err(Stopped) => break,
                         }
                     }
                 };
@@ -117,12 +120,36 @@ pub(super) async fn run(
             }
         }
     }
+    // `from` stays open, because the node closes the stream when it cannot send.
+    let (_from, changes) = events.into_inner();
+    let _ = time::timeout(RESIGN_TIMEOUT, operations.resign(changes.into_inner(), &to)).await;
 }
 
 /// The scheduler has stopped.
 struct Stopped;
 
 impl OperationsStream {
+    /// Sends the last states of a scheduler that stops, and then [`FromScheduler::Resigned`]. Each
+    /// watch ends once the scheduler can lease nothing more. `None` if the node is gone.
+    async fn resign(
+        mut self,
+        mut changes: FuturesUnordered<NextChange>,
+        to: &mpsc::Sender<FromScheduler>,
+    ) -> Option<()> {
+        loop {
+            while let Some(reply) = self.replies.pop_front() {
+                to.send(reply).await.ok()?;
+            }
+            if self.watches.is_empty() {
+                return to.send(FromScheduler::Resigned).await.ok();
+            }
+            match changes.next().await? {
+                Some((id, _, None)) => drop(self.watches.remove(&id)),
+                changed => changes.extend(self.changed(changed)),
+            }
+        }
+    }
+
     /// Handles a node's request. Returns the future of a new watch, if one was created.
     async fn handle(&mut self, message: ToScheduler) -> Result<Option<NextChange>, Stopped> {
         match message {

@@ -18,6 +18,10 @@ use tokio::sync::mpsc;
 /// How long the scheduler may take to open a stream.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a scheduler that has stopped may take to send its last states, and how long a node with
+/// queued calls waits for them.
+pub(super) const RESIGN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Timeout for a [`WorkRequest`] to another node.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -32,6 +32,7 @@ impl Core {
         operation.ids.set_absence(id, absence);
         let since = operation.timer.unwatched_since.unwrap_or(now.since_start);
         operation.timer.unwatched_since = (!operation.ids.are_watched()).then_some(since);
+        operation.attempts.may_lack_submitter |= absence.is_some();
         let have_left = operation.ids.have_left();
         let yields_at = operation.timer.yields_at.unwrap_or(now.since_start + CLIENT_LEFT_GRACE);
         operation.timer.yields_at = have_left.then_some(yields_at);
@@ -44,6 +45,7 @@ impl Core {
         match operation.phase {
             Phase::Queued { .. } if have_left => self.park(now, seq),
             Phase::Leased(leased) if have_left && is_prefetched(leased) => self.park(now, seq),
+            Phase::Parked if have_left && self.jobs.is_waiting(seq) => self.park(now, seq),
             Phase::Parked if !have_left => self.requeue(now, seq),
             _ => self.update_timer(seq),
         }
@@ -54,7 +56,7 @@ impl Core {
     pub(super) fn yield_slot_if_needed(&mut self, now: Now, seq: OperationSeq, leased: Leased) {
         let Some(worker) = self.workers.get(&leased.worker).or_bug() else { return };
         if leased.progress < Progress::Uploading
-            && !worker.calls.contains(&leased.lease)
+            && !worker.calls.contains_key(&leased.lease)
             && self.queues_of(worker).any(|queue| queue.most_urgent().is_some())
         {
             return self.park(now, seq);
@@ -66,15 +68,21 @@ impl Core {
 
     /// Parks an operation that has left its previous phase.
     pub(super) fn enter_parked(&mut self, now: Now, seq: OperationSeq) {
+        self.count_parked(seq);
+        let Some(operation) = self.operations.get(&seq).or_bug() else { return };
+        let flow = Arc::clone(&operation.flow);
+        self.update_timer(seq);
+        self.publish(seq);
+        self.admit_throttled(now, seq, &flow.share);
+    }
+
+    /// Sets the phase `Parked`. [`Core::leave_phase`] undoes this.
+    pub(super) fn count_parked(&mut self, seq: OperationSeq) {
         let Some(operation) = self.operations.get_mut(&seq).or_bug() else { return };
         let Some(queue) = self.queues.get_mut(&operation.queue).or_bug() else { return };
         operation.phase = Phase::Parked;
         queue.parked += 1;
         self.parked += 1;
-        let flow = Arc::clone(&operation.flow);
-        self.update_timer(seq);
-        self.publish(seq);
-        self.admit_throttled(now, seq, &flow.share);
     }
 
     /// Takes an operation out of the queue, or from its worker.

@@ -227,6 +227,7 @@ impl Core {
         let priority = clamped_priority(submission.priority);
         operation.spec.accepts_cached &= submission.accepts_cached;
         operation.ids.set_forget(id, false);
+        operation.attempts.may_lack_submitter = false;
         for discarded in submission.known.iter().flat_map(|known| &known.discarded_executions) {
             operation.add_discarded(discarded.clone());
         }
@@ -302,6 +303,7 @@ fn new_operation(
         attempts: Attempts {
             failures: bounded_attempts(known.attempts),
             is_retry: submission.is_retry,
+            may_lack_submitter: !watched,
             ..Attempts::default()
         },
         executions: Executions {

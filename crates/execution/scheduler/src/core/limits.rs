@@ -73,6 +73,9 @@ pub(crate) const EXTERNAL_RECONNECT_GRACE: Duration = Duration::from_secs(10);
 /// notice that its old scheduler is gone.
 pub(crate) const RESUBMIT_GRACE: Duration = Duration::from_secs(4);
 
+/// Maximum number of jobs whose calls wait for disconnected workers.
+pub(crate) const MAX_EXPECTED_JOBS: usize = 16_384;
+
 /// Maximum number of tasks that a worker holds beyond its slots.
 pub(crate) const MAX_PREFETCH: u32 = 64;
 

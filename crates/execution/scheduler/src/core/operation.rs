@@ -95,6 +95,9 @@ pub(super) struct Attempts {
     pub(super) failures: Vec<String>,
     /// Whether a worker may have run the command already.
     pub(super) is_retry: bool,
+    /// Whether it has been without watchers since its latest submission. The node that submitted it
+    /// may be gone then.
+    pub(super) may_lack_submitter: bool,
     /// The worker of the last failed attempt.
     pub(super) failed_on: Option<Arc<str>>,
     /// How often a worker failed before it started the command, without the cost of an attempt.
@@ -137,8 +140,8 @@ pub(super) struct OperationTimer {
 pub(super) enum Phase {
     /// Waiting for a slot. Its queue position is next published at `position_at`.
     Queued { since: Duration, position_at: Duration },
-    /// Out of the queue until a client returns or its share has room; see `abandoned.rs` and
-    /// `shares.rs`.
+    /// Out of the queue until a client returns, its share has room, or its runner's worker has a
+    /// place; see `abandoned.rs`, `shares.rs` and `jobs.rs`.
     Parked,
     /// Leased to an attached worker.
     Leased(Leased),

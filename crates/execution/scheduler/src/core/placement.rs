@@ -14,6 +14,7 @@ use bbb_sync::OrBug as _;
 use super::{
     Core, Effect, Now, QueueId, WorkerId,
     action_queue::Reservation,
+    calls::CallKeys,
     fair_queue::{Head, OperationSeq},
     health::OVERDUE_MARGIN,
     limits::{AGED_AFTER, AGED_EVERY, MAX_QUEUED_FOR, MAX_RECALLS, phase_limit},
@@ -88,9 +89,14 @@ impl Core {
         }
     }
 
-    /// Grants tasks to a worker until it is full or no suitable operation is queued.
+    /// Grants calls and actions to a worker until it is full or no suitable operation is queued.
     pub(super) fn fill_worker(&mut self, now: Now, id: WorkerId) {
         self.place_calls(now);
+        self.fill_slots(now, id);
+    }
+
+    /// Like [`Core::fill_worker`], after an event that cannot have made a place for a call.
+    pub(super) fn fill_slots(&mut self, now: Now, id: WorkerId) {
         self.end_outranked_reservation(id);
         while let Some(seq) = self.pick(now, id)
             && let Some((lease, task)) = self.grant(now, seq, id)
@@ -128,6 +134,10 @@ impl Core {
         }
         worker.claims.add(lease, &queue.key.requirement);
         worker.add_grant(lease, grant, progress > Progress::Fetching);
+        if let Some(call) = operation.spec.kind.grant() {
+            let keys = CallKeys { runner_key: call.runner_key, job_key: call.job_key };
+            worker.calls.insert(lease, keys);
+        }
         if worker.is_prefetched(lease) {
             self.record_prefetched(now, id, lease);
         } else {

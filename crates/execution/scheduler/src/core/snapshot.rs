@@ -25,12 +25,14 @@ impl Core {
                 draining: worker.draining,
                 quarantine_reason: worker.health.trouble().map(str::to_owned),
                 findings: worker.observations.findings(now, worker.failures, worker.draining),
+                calls: u32::try_from(worker.calls.len()).unwrap_or(u32::MAX),
                 runners: worker.runners.clone(),
             })
             .collect();
         workers.sort_by(|one, other| one.offer.name.cmp(&other.offer.name));
         Snapshot {
-            queued,
+            // Further workers would not help these calls, so no queue counts them.
+            queued: queued + self.jobs.len(),
             executing,
             completed,
             workers,

@@ -194,6 +194,7 @@ impl Core {
         });
         self.count_executing(seq);
         self.add_grant(now, worker_id, lease, seq, progress);
+        self.workers.entry(worker_id).and_modify(|worker| worker.last_adopted = lease);
         self.update_execution(now, seq);
         self.effects.push(Effect::Send(worker_id, ToWorker::Keep(lease, operation_id)));
         self.publish(seq);

@@ -11,6 +11,8 @@ pub(crate) enum TimerOwner {
     Operation(OperationSeq),
     Worker(WorkerId),
     ActionQueue(QueueId),
+    /// The calls that wait for workers to attach; see `jobs.rs`.
+    Jobs,
 }
 
 /// All timers, earliest first. Each owner stores its [`Deadline`] and passes it to [`Timers::set`].

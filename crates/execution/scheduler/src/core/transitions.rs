@@ -27,6 +27,9 @@ impl Core {
     /// Queues an operation and dispatches it at once if a worker has capacity. Parks it if its
     /// clients have left or its identity is at its slot limit.
     pub(super) fn enqueue(&mut self, now: Now, seq: OperationSeq) {
+        if self.end_unless_queueable(now, seq) {
+            return;
+        }
         let Some(operation) = self.operations.get(&seq).or_bug() else { return };
         let usage = self.usage(&operation.flow.share);
         // `yields_at` is set exactly while all its clients have left.
@@ -45,6 +48,7 @@ impl Core {
         self.publish(seq);
         self.update_timer(seq);
         if self.call_queues.contains(&id) {
+            self.wait_for_job_runner(now, seq);
             return self.place_calls(now);
         }
         // A worker takes the most urgent operation of its queues, which may not be this one, so
@@ -54,7 +58,7 @@ impl Core {
         while let Some(worker) = self.choose_worker(seq)
             && filled.replace(worker) != Some(worker)
         {
-            self.fill_worker(now, worker);
+            self.fill_slots(now, worker);
         }
         self.review_reservations(now, id);
         self.recall_less_urgent_for_queue(id, most_urgent_before);
@@ -69,10 +73,14 @@ impl Core {
         worker: WorkerId,
     ) -> Option<(Lease, Task)> {
         self.claim_reservation(seq, worker);
-        if let Phase::Queued { since, .. } = self.operations.get(&seq)?.phase {
-            self.granted += 1;
-            self.waited += now.since_start.saturating_sub(since);
-        }
+        let operation = self.operations.get(&seq)?;
+        let since = match operation.phase {
+            Phase::Queued { since, .. } => since,
+            // A call that has waited for its job's runner.
+            _ => operation.arrival.admitted_at,
+        };
+        self.granted += 1;
+        self.waited += now.since_start.saturating_sub(since);
         self.leave_phase(now, seq);
         let lease = self.next_lease();
         let operation = self.operations.get_mut(&seq)?;
@@ -128,6 +136,7 @@ impl Core {
             Phase::Parked => {
                 queue.parked -= 1;
                 self.parked -= 1;
+                self.jobs.end_wait(seq);
                 return None;
             }
             Phase::Ended { .. } => return None,

@@ -16,8 +16,8 @@ use std::{
 };
 
 use super::{
-    Now, QueueId, WorkerId, claims::Claims, fair_queue::OperationSeq, health_record::Health,
-    timers::Deadline, worker_findings::Observations,
+    Now, QueueId, WorkerId, calls::CallKeys, claims::Claims, fair_queue::OperationSeq,
+    health_record::Health, timers::Deadline, worker_findings::Observations,
 };
 use crate::{Demand, Lease, Measurement, Platform, RunnerState, WorkerOffer};
 
@@ -33,7 +33,11 @@ pub(super) struct Worker {
     /// The grants that are set aside until their image is ready, each with its queue.
     pub(super) awaiting_image: BTreeMap<Lease, QueueId>,
     /// The grants of calls, which neither have a slot nor wait for one; see `calls.rs`.
-    pub(super) calls: BTreeSet<Lease>,
+    pub(super) calls: BTreeMap<Lease, CallKeys>,
+    /// Whether it takes no further calls, because it is about to stop.
+    pub(super) refuses_calls: bool,
+    /// The tasks that it had when it attached have no later lease than this.
+    pub(super) last_adopted: Lease,
     /// As the worker has last reported them.
     pub(super) runners: Vec<RunnerState>,
     /// The total demand of the tasks that have a slot.
@@ -222,9 +226,17 @@ impl Worker {
         self.takes_tasks() && self.counted_grants() < max_grants
     }
 
-    /// Whether the worker can take another call.
-    pub(super) fn takes_call(&self) -> bool {
-        self.takes_tasks() && self.calls.len() < self.offer.max_calls() as usize
+    /// Whether the worker can take another call now.
+    pub(super) fn takes_call(&self, may_use_reserve: bool) -> bool {
+        let reserve = if may_use_reserve { self.offer.reserved_calls() } else { 0 };
+        self.takes_tasks()
+            && !self.refuses_calls
+            && self.calls.len() < (self.offer.max_calls() + reserve) as usize
+    }
+
+    /// Whether the worker takes calls, if only after a pause or once it has a place.
+    pub(super) const fn serves_calls(&self) -> bool {
+        !self.draining && !self.refuses_calls && self.health.quarantine.is_none()
     }
 
     /// The grants other than calls.
@@ -308,7 +320,7 @@ impl Worker {
         grant.need = self.capped(grant.need);
         if grant.need.is_call {
             grant.need.demand = Demand::default();
-            self.calls.insert(lease);
+            self.calls.insert(lease, CallKeys::default());
         } else if has_begun || self.free_slots() > 0 {
             self.used = self.used.plus(grant.need.demand);
         } else {
@@ -324,7 +336,7 @@ impl Worker {
         let grant = self.grants.remove(&lease)?;
         self.claims.remove(lease);
         self.memory_retries -= u32::from(grant.need.ran_out_of_memory);
-        if self.awaiting_image.remove(&lease).is_some() || self.calls.remove(&lease) {
+        if self.awaiting_image.remove(&lease).is_some() || self.calls.remove(&lease).is_some() {
             return Some((grant, None));
         }
         Some((grant, self.vacate(lease, grant.need)))

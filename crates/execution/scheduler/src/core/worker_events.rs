@@ -8,6 +8,7 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, LimitReached, Now, WorkerId,
+    calls::CallKeys,
     fair_queue::OperationSeq,
     limits::{
         BACKOFF, EXTERNAL_RECONNECT_GRACE, LAST_WORKER_GRACE, LOST_AFTER, MAX_PREFETCH,
@@ -84,6 +85,7 @@ impl Core {
         }
         self.preemptible += usize::from(offer.is_preemptible);
         let worker = Worker::new(offer, queues, now.since_start);
+        self.expect_jobs_after_failover(now, &worker);
         self.workers.insert(id, worker);
         self.worker_names.insert(name, id);
         self.update_worker_timer(id);
@@ -108,7 +110,8 @@ impl Core {
         match report {
             FromWorker::Alive => {}
             FromWorker::Findings(findings) => worker.observations.reported = findings,
-            FromWorker::Runners(runners) => worker.runners = runners,
+            FromWorker::Runners(runners) => self.handle_runners(now, id, runners),
+            FromWorker::RefusesCalls(last_received) => self.close_to_calls(now, id, last_received),
             FromWorker::Activity(lease, text) => self.handle_activity(id, lease, text),
             FromWorker::AwaitsImage(lease, true) => self.await_image(now, id, lease),
             FromWorker::AwaitsImage(lease, false) => self.stop_awaiting_image(now, id, lease),
@@ -193,6 +196,7 @@ impl Core {
         }
         grant.state = GrantState::Revoked { by: now.since_start + REVOKE_GRACE };
         let queue = grant.queue;
+        worker.calls.entry(leased.lease).and_modify(|keys| *keys = CallKeys::default());
         self.clear_prefetched(queue, leased.lease);
         self.update_worker_timer(leased.worker);
         true
@@ -221,6 +225,8 @@ impl Core {
             self.fill_worker(now, id);
         }
         self.review_health(now, id);
+        // The worker may have been quarantined.
+        self.review_waiting_calls(now, Some(id));
         self.update_worker_timer(id);
     }
 
@@ -231,7 +237,10 @@ impl Core {
             self.task_ended(now, id, seq, grant, outcome);
         }
         self.update_worker_timer(id);
-        self.fill_worker(now, id);
+        if grant.need.is_call {
+            self.place_calls(now);
+        }
+        self.fill_slots(now, id);
         if let Some(receiver) = receiver {
             self.fill_worker(now, receiver);
         }
@@ -275,7 +284,7 @@ impl Core {
         let recalled_for = self.recall_answered(id, lease);
         let Some(grant) = self.release(now, id, lease) else { return };
         let Some(worker) = self.workers.get_mut(&id).or_bug() else { return };
-        let is_draining = worker.draining;
+        let is_draining = worker.draining || worker.refuses_calls && grant.need.is_call;
         if let GrantState::For(seq) = grant.state {
             if recalled_for.is_none() && !is_draining {
                 // Without a backoff the worker would get the same task again at once.
@@ -297,6 +306,7 @@ impl Core {
         if !worker.draining {
             worker.draining = true;
             self.leave_queues(now, id);
+            self.review_waiting_calls(now, Some(id));
         }
     }
 
@@ -323,6 +333,9 @@ impl Core {
                 receiver.recalls -= 1;
             }
         }
+        if matches!(loss, Loss::MayReturn) {
+            self.expect_jobs_of(&worker, returns_by);
+        }
         self.report_held_failures(now, &worker.name);
         for grant in worker.grants.values() {
             match (grant.state, loss) {
@@ -330,7 +343,8 @@ impl Core {
                 (GrantState::For(seq), Loss::MayReturn) => {
                     self.wait_for_reconnect(now, seq, &worker, returns_by);
                 }
-                (GrantState::For(seq), Loss::Gone(_)) if worker.draining => {
+                // The report of a call's start may be lost.
+                (GrantState::For(seq), Loss::Gone(_)) if worker.draining && !grant.need.is_call => {
                     self.requeue_drained(now, seq);
                 }
                 (GrantState::For(seq), Loss::Gone(why)) => {
@@ -339,6 +353,7 @@ impl Core {
                 }
             }
         }
+        self.review_waiting_calls(now, Some(id));
     }
 
     fn leave_queues(&mut self, now: Now, id: WorkerId) {

@@ -78,6 +78,9 @@ pub(super) struct TaskTable {
     retained: RetainedOutcomes,
     is_attached: bool,
     is_draining: bool,
+    refuses_calls: bool,
+    /// The latest lease under which the attached scheduler has sent a task.
+    last_received: Lease,
     /// Whether the worker takes no tasks until [`Self::resume`].
     is_aside: bool,
     effects: Vec<Effect>,
@@ -224,6 +227,28 @@ impl TaskTable {
         }
     }
 
+    /// Takes no further calls, and returns those that have not begun. One without a lease runs,
+    /// because the next scheduler could not know that it has not begun.
+    pub(super) fn refuse_calls(&mut self) {
+        if std::mem::replace(&mut self.refuses_calls, true) {
+            return;
+        }
+        if self.is_attached {
+            self.report(FromWorker::RefusesCalls(self.last_received));
+        }
+        self.return_tasks(|entry| {
+            entry.task.submission.is_call()
+                && !entry.has_begun()
+                && matches!(entry.claim, LeaseState::Leased(_))
+        });
+    }
+
+    /// How many calls the worker has; `None` while it takes further ones.
+    pub(super) fn calls_left(&self) -> Option<usize> {
+        let calls = self.entries.values().filter(|entry| entry.task.submission.is_call());
+        self.refuses_calls.then(|| calls.count())
+    }
+
     /// Takes no further tasks, and returns those whose commands have not begun.
     pub(super) fn drain(&mut self) {
         if std::mem::replace(&mut self.is_draining, true) {
@@ -244,6 +269,13 @@ impl TaskTable {
                 operation = %task.operation,
                 action = %task.submission.key.action,
                 "Killing an action that outlasted --drain_timeout; it will run again. If this is frequent, raise the timeout"
+            );
+        }
+        let calls = self.entries.values().filter(|entry| entry.task.submission.is_call());
+        for TaskEntry { task, .. } in calls.filter(|entry| entry.fate == Fate::Completes) {
+            tracing::warn!(
+                operation = %task.operation,
+                "Ending a call that outlasted the wait for calls and --drain_timeout; it fails. If this is frequent, raise the timeout"
             );
         }
         self.return_tasks(|_| true);

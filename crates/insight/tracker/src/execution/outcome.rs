@@ -34,7 +34,7 @@ impl OperationOutcome {
             End::Failed(Failure::Unsatisfiable(_)) => Code::FailedPrecondition,
             End::Failed(Failure::Attempts(_)) => Code::Internal,
             End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
-            End::Failed(Failure::Starved(_)) => Code::Unavailable,
+            End::Failed(Failure::Starved(_) | Failure::NotStarted) => Code::Unavailable,
         };
         let message = if let End::Failed(why) = end { why.to_string() } else { String::new() };
         Self { message, ..Self::without_result(code as i32) }

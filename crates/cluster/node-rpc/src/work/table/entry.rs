@@ -79,6 +79,10 @@ struct SentMessages {
     interest: Interest,
     cancelled: bool,
     forgotten: bool,
+    /// Whether the operation is a call that this scheduler got or last showed as not started.
+    is_unstarted_call: bool,
+    /// Whether this node may have missed a state, because it has not watched all the time.
+    was_unwatched: bool,
 }
 
 /// The watch state last sent to the scheduler.
@@ -153,6 +157,20 @@ impl TableEntry {
         self.retry_at = None;
     }
 
+    /// Whether the operation is a call that has not started, as far as the scheduler has said.
+    pub(super) const fn is_unstarted_call(&self) -> bool {
+        self.sent.is_unstarted_call && !self.sent.was_unwatched
+    }
+
+    /// Records that the scheduler will not lease the operation. A call that has not started can
+    /// then go to the next scheduler like a new one.
+    pub(super) fn given_back(&mut self) {
+        if self.is_unstarted_call() {
+            self.was_submitted = false;
+            self.last_attempt_by = None;
+        }
+    }
+
     /// Stores the submission from the accepting node, so that this node can resubmit it. The table
     /// has `unfinished` other operations, which decides whether the inline blobs are kept.
     pub(super) fn adopt(&mut self, submission: Option<Box<Submission>>, unfinished: usize) {
@@ -172,6 +190,8 @@ impl TableEntry {
         state: Arc<OperationState>,
     ) -> Option<usize> {
         self.retries = 0;
+        self.sent.is_unstarted_call = matches!(state.stage, Stage::Queued(_))
+            && matches!(&self.entry_state, EntryState::Open { resubmission: Some(it), .. } if it.is_call());
         match &state.stage {
             Stage::Completed { end, .. } => {
                 let bytes = match end {
@@ -215,6 +235,7 @@ impl TableEntry {
                     mem::replace(&mut self.was_submitted, true) && resubmission.is_call();
                 let is_retry =
                     resubmission.is_retry || self.last_attempt_by.is_some() || may_have_run;
+                self.sent.is_unstarted_call = resubmission.is_call() && !is_retry;
                 let submission = Submission { is_retry, known, ..Submission::clone(resubmission) };
                 Some((ToScheduler::Submit(Box::new(submission)), Interest::Watched))
             }
@@ -231,6 +252,7 @@ impl TableEntry {
         };
         if let Some((message, interest)) = message {
             self.sent.interest = interest;
+            self.sent.was_unwatched |= interest != Interest::Watched;
             return Some(message);
         }
         if self.is_cancelled && !self.sent.cancelled && !self.is_ended() {

@@ -51,7 +51,8 @@ impl OperationTable {
         match &entry.entry_state {
             EntryState::Open { state, resubmission: Some(resubmission) } => Some(FoundOperation {
                 state: Arc::clone(state),
-                submission: Some(resubmission.clone()),
+                // Only one node can know whether a scheduler may have started a call.
+                submission: (!resubmission.is_call()).then(|| resubmission.clone()),
             }),
             EntryState::Ended { state, .. } => {
                 Some(FoundOperation { state: Arc::clone(state), submission: None })

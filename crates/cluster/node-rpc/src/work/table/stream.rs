@@ -39,6 +39,12 @@ impl OperationTable {
         }
     }
 
+    /// Whether a call would fail at the next scheduler unless the current one says that it has
+    /// resigned.
+    pub(in crate::work) fn has_unstarted_calls(&self) -> bool {
+        self.entries.values().any(TableEntry::is_unstarted_call)
+    }
+
     /// Whether [`Self::next_message`] may return a message.
     pub(in crate::work) fn has_pending_messages(&self) -> bool {
         !self.outbox.is_empty()
@@ -76,8 +82,10 @@ impl OperationTable {
             FromScheduler::Unknown(id) => self.on_unknown_operation(now, id),
             FromScheduler::Refused(id, why) => {
                 tracing::debug!(%id, why, "Scheduler refused an operation; retrying with backoff");
+                self.change(id, TableEntry::given_back);
                 self.retry_later(now, id);
             }
+            FromScheduler::Resigned => self.entries.values_mut().for_each(TableEntry::given_back),
         }
     }
 

@@ -11,7 +11,7 @@
 //! submission is *adopted*.
 
 use bbb_digest::{Digest, Function, InstanceName};
-use bbb_scheduler::{End, InlineBlobs, Progress};
+use bbb_scheduler::{End, InlineBlobs, Progress, SubmissionKind};
 
 use super::*;
 use crate::work::{FoundOperation, FromScheduler, ToScheduler};
@@ -356,4 +356,56 @@ fn adopted_operations_keep_at_most_32_mib_of_blobs() {
     }
     // Only the first 2,048 operations retain their 16 KiB.
     assert_eq!(retained_bytes, 32 << 20);
+}
+
+/// Submits a call, lets `history` happen, and returns whether the next scheduler is told that the
+/// call may have started.
+fn is_resubmitted_as_retry(history: fn(&mut OperationTable)) -> bool {
+    let mut table = table();
+    table.connected(at(0));
+    let call = Submission { kind: SubmissionKind::Call(Arc::default()), ..submission("a") };
+    table.accept(SystemTime::UNIX_EPOCH, A, call).unwrap();
+    assert_eq!(sent(&mut table), ["submit a"]);
+    assert_eq!(table.found(A).unwrap().submission, None, "another node could submit it too");
+    history(&mut table);
+    table.connected(at(2));
+    match table.next_message(|_| true) {
+        Some(ToScheduler::Submit(submission)) => submission.is_retry,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_call_is_new_to_the_next_scheduler_only_if_the_last_has_given_it_back() {
+    fn resign(table: &mut OperationTable) {
+        table.on_message(at(1), FromScheduler::Resigned);
+    }
+    assert!(!is_resubmitted_as_retry(resign));
+    assert!(!is_resubmitted_as_retry(|table| {
+        table.on_message(at(1), FromScheduler::Refused(A, "full".into()));
+    }));
+    // A worker has returned it.
+    assert!(!is_resubmitted_as_retry(|table| {
+        report_state(table, 1, A, &executing(A, "w", 1));
+        report_state(table, 1, A, &state(A, Stage::Queued(QueuePosition::default())));
+        resign(table);
+    }));
+    // The scheduler has crashed.
+    assert!(is_resubmitted_as_retry(|_| {}));
+    assert!(is_resubmitted_as_retry(|table| {
+        report_state(table, 1, A, &executing(A, "w", 1));
+        resign(table);
+    }));
+    // The scheduler that resigns is not the one that may have started it.
+    assert!(is_resubmitted_as_retry(|table| {
+        table.connected(at(1));
+        sent(table);
+        resign(table);
+    }));
+    // This node may have missed its start.
+    assert!(is_resubmitted_as_retry(|table| {
+        table.unwatched(at(1), A, Absence::MayReturn);
+        sent(table);
+        resign(table);
+    }));
 }

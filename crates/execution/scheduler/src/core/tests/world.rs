@@ -206,7 +206,10 @@ impl World {
             assigned_worker: held_by,
             ..KnownOperation::new(id, accepted.queued_at)
         };
-        let submission = Submission { known: Some(Box::new(known)), ..accepted.submission.clone() };
+        // The failed scheduler may have started a call.
+        let is_retry = accepted.submission.is_retry || accepted.submission.is_call();
+        let submission =
+            Submission { known: Some(Box::new(known)), is_retry, ..accepted.submission.clone() };
         if let Ok(published_as) = self.core.submit(now, id, submission) {
             accepted.published_as = published_as;
             accepted.submitted_to_current = true;
@@ -570,7 +573,10 @@ impl World {
         let queue = |state: &OperationState| {
             let seq = self.core.by_id.get(&state.id)?;
             let operation = self.core.operations.get(seq)?;
-            (!matches!(operation.phase, Phase::Parked)).then_some((*seq, operation.queue))
+            // The calls of jobs leave the queue to wait for their runners; see `core/jobs.rs`.
+            let has_job = self.core.grant_of(*seq).is_some_and(|grant| grant.job_key != 0);
+            (!has_job && !matches!(operation.phase, Phase::Parked))
+                .then_some((*seq, operation.queue))
         };
         let Some(state) = self.known.get(&granted) else { panic!("granted, yet not shown") };
         let Some((seq, own)) = queue(state) else { return };
@@ -633,13 +639,17 @@ impl World {
         let unfinished: usize = core.queues.values().map(|queue| queue.operations).sum();
         assert_eq!(unfinished, queued + executing + core.parked);
         assert_eq!(core.queues.values().map(|queue| queue.parked).sum::<usize>(), core.parked);
-        for operation in core.operations.values() {
+        for (seq, operation) in &core.operations {
+            assert!(matches!(operation.phase, Phase::Parked) || !core.jobs.is_waiting(*seq));
             let has_task = matches!(operation.phase, Phase::Leased(_) | Phase::Awaiting(_));
             assert!(
                 has_task || operation.executions.current.is_none(),
                 "a run was left without a record: {operation:?}"
             );
             match operation.phase {
+                Phase::Parked if core.jobs.is_waiting(*seq) => {
+                    assert!(!operation.ids.have_left(), "{operation:?}");
+                }
                 Phase::Parked if operation.flow.share.max_slots == 0 => {
                     assert!(!operation.ids.are_watched(), "{operation:?}");
                 }

@@ -213,6 +213,7 @@ impl World {
                         FromWorker::Alive
                         | FromWorker::Draining
                         | FromWorker::CannotStore
+                        | FromWorker::RefusesCalls(_)
                         | FromWorker::Slots(_)
                         | FromWorker::Findings(_)
                         | FromWorker::Runners(_)

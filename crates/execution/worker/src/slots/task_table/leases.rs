@@ -39,6 +39,10 @@ impl TaskTable {
     /// Records that a scheduler accepted the worker.
     pub(in crate::slots) fn attached(&mut self) {
         self.is_attached = true;
+        self.last_received = Lease::default();
+        if self.refuses_calls {
+            self.report(FromWorker::RefusesCalls(self.last_received));
+        }
         if self.is_draining() {
             self.report(FromWorker::Draining);
         }
@@ -71,6 +75,7 @@ impl TaskTable {
     }
 
     fn accept(&mut self, lease: Lease, task: Task) {
+        self.last_received = lease;
         // A grant for a task that is already here claims it instead of starting it again.
         if let Some(id) = self.unclaimed.remove(&task.operation) {
             return self.claim(id, lease);
@@ -81,7 +86,8 @@ impl TaskTable {
         let set_aside =
             active().filter(|entry| entry.awaits_image).take(MAX_AWAITING_IMAGE as usize);
         let is_full = active().count() - set_aside.count() >= self.max_tasks;
-        if self.is_draining() || is_full && !task.submission.is_call() {
+        let is_refused = if task.submission.is_call() { self.refuses_calls } else { is_full };
+        if self.is_draining() || is_refused {
             return self.report(FromWorker::Returned(lease));
         }
         self.last_task_id += 1;
