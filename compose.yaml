@@ -39,7 +39,8 @@ x-node: &node
   cap_drop: [ALL]
   # The sandbox creates namespaces and mounts /proc.
   security_opt: [apparmor=unconfined, seccomp=unconfined, systempaths=unconfined]
-  stop_grace_period: 30s
+  # Up to an hour for running calls of `run`, and then the drain.
+  stop_grace_period: 3630s
   healthcheck: *healthcheck
   depends_on:
     s3: { condition: service_healthy }

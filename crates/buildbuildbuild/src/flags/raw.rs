@@ -73,7 +73,8 @@ pub struct Flags {
     /// node; see also the subcommand distrust [default: none]
     #[arg(long, value_name = "TIME", help_heading = NODE)]
     pub distrust_results_before: Option<String>,
-    /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish [default: 25s]
+    /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish, after up to
+    /// an hour for running calls of run [default: 25s]
     #[arg(long, value_name = "DURATION", help_heading = NODE)]
     pub drain_timeout: Option<String>,
     /// Retention of the build history (recorded rows); 0 records none [default: 400d]

@@ -10,8 +10,9 @@ use std::{
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bbb_client::print;
 use tokio::{
-    io::{AsyncRead, AsyncWriteExt as _},
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader},
     process::Command,
     time::timeout,
 };
@@ -31,6 +32,8 @@ const STEPS: &str = include_str!("machine.sh");
 const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@""#;
 /// Sets the output of a step apart from what a login shell prints.
 const OUTPUT_MARK: &str = "buildbuildbuild deploy\n";
+/// Begins a line with the status of the node, which is shown while the step runs.
+const STATUS_MARK: &str = "status-of-the-node:";
 /// Leaves time to answer the questions of `ssh`.
 const CONTACT_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -97,7 +100,7 @@ impl Host {
     async fn script(&self, commands: &str) -> anyhow::Result<String> {
         let script = format!(
             "{{\nsettings={SETTINGS_FILE} files={FILES_FOLDER} home={STATE_DIRECTORY} \
-             state={DEPLOY_FOLDER}\n{STEPS}echo {OUTPUT_MARK}{commands}\n}} </dev/null\n"
+             state={DEPLOY_FOLDER} status_mark={STATUS_MARK}\n{STEPS}echo {OUTPUT_MARK}{commands}\n}} </dev/null\n"
         );
         let output = self.run(&["sh"], script.as_bytes()).await?;
         let (_, output) = output.split_once(OUTPUT_MARK).context("ssh has run no shell")?;
@@ -126,12 +129,14 @@ impl Host {
             tokio::io::copy(&mut input, &mut stdin).await?;
             stdin.shutdown().await
         };
-        let (sent, output) = tokio::join!(send, child.wait_with_output());
+        let stdout = child.stdout.take().context("ssh has no output")?;
+        let receive = read_output(stdout, |status| print(&format!("{self}: {status}\n")));
+        let (sent, received, output) = tokio::join!(send, receive, child.wait_with_output());
         let output = output?;
         let errors = String::from_utf8_lossy(&output.stderr);
         anyhow::ensure!(output.status.success(), "{}", printable(errors.trim(), output.status));
         sent.context("cannot send the files")?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(received?)
     }
 }
 
@@ -185,6 +190,28 @@ impl Installed {
     }
 }
 
+/// Reads the output of a step. Each new status goes to `show` instead.
+async fn read_output(
+    stdout: impl AsyncRead + Unpin,
+    mut show: impl FnMut(&str),
+) -> std::io::Result<String> {
+    let mut lines = BufReader::new(stdout);
+    let (mut output, mut shown, mut bytes) = (String::new(), String::new(), Vec::new());
+    while lines.read_until(b'\n', &mut bytes).await? > 0 {
+        let line = String::from_utf8_lossy(&bytes);
+        match line.strip_prefix(STATUS_MARK).map(|it| it.trim().replace(char::is_control, " ")) {
+            None => output += &line,
+            Some(status) if status.is_empty() || status == shown => {}
+            Some(status) => {
+                show(&status);
+                shown = status;
+            }
+        }
+        bytes.clear();
+    }
+    Ok(output)
+}
+
 /// The version in the output of `--version`.
 pub(super) fn version_in(line: &str) -> String {
     line.trim().trim_start_matches("buildbuildbuild ").to_owned()
@@ -211,6 +238,17 @@ fn printable(text: &str, status: std::process::ExitStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn shows_each_new_status_once_and_keeps_it_out_of_the_output() {
+        let statuses = ["", "2 calls", "2 calls", "1 call", ""];
+        let lines = statuses.map(|status| format!("{STATUS_MARK}{status}\n")).concat();
+        let mut shown = Vec::new();
+        let text = format!("before\n{lines}after");
+        let output = read_output(text.as_bytes(), |status| shown.push(status.to_owned())).await;
+        assert_eq!(output.unwrap(), "before\nafter");
+        assert_eq!(shown, ["2 calls", "1 call"]);
+    }
 
     #[test]
     fn finds_the_address_however_it_is_set() {

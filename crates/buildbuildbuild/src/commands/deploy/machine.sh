@@ -1,7 +1,7 @@
 # shellcheck shell=sh
 # The steps that `deploy` runs on a machine, as root. It sends this file and a call to `sh`, and makes all decisions itself.
-# Paths are named once, in host.rs, which sets these variables:
-# shellcheck disable=SC2154 # settings, files, home and state
+# Paths and marks are named once, in host.rs, which sets these variables:
+# shellcheck disable=SC2154 # settings, files, home, state and status_mark
 set -eu
 umask 022
 PATH=$PATH:/usr/sbin:/sbin
@@ -115,6 +115,15 @@ update() {
   put 600 "$next/record" "$state/record"
 }
 
+# with_status COMMAND...: meanwhile prints what the stopping node waits for. The lines also keep the connection of ssh alive.
+with_status() {
+  while sleep 1 >/dev/null; do echo "$status_mark$(property StatusText)"; done 2>/dev/null &
+  code=0
+  "$@" || code=$?
+  kill $! 2>/dev/null || true
+  return $code
+}
+
 # restart FOLDER...: installs everything, and restarts the node. If that fails, the machine is restored even if deploy is gone.
 restart() {
   if [ ! -d "$previous" ]; then
@@ -142,7 +151,7 @@ restart() {
   put 640 "$next/settings" "$settings"
   systemctl daemon-reload
   systemctl enable --quiet $name
-  systemctl restart $name 2>/dev/null
+  with_status systemctl restart $name 2>/dev/null
 }
 
 # Puts back what the machine had, and prints the last complaints of the failed node.
@@ -176,7 +185,7 @@ finish() {
 
 # Drains the node, and deletes its secrets. The program and the cache stay.
 remove() {
-  [ "$(property LoadState)" = not-found ] || systemctl disable --quiet --now $name
+  [ "$(property LoadState)" = not-found ] || with_status systemctl disable --quiet --now $name
   rm -rf "$settings" "$settings".* "$settings"~ "$files" $unit "$state"
   systemctl daemon-reload
 }
