@@ -6,7 +6,7 @@
 use std::{process::ExitCode, str::FromStr, time::Instant};
 
 use anyhow::Context as _;
-use bbb_sim::{Outage, Sabotage, Verdict, WRITE_BACK, simulate};
+use bbb_sim::{CALLS, MAINTENANCE, Outage, Sabotage, Verdict, WRITE_BACK, simulate};
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 
@@ -25,6 +25,12 @@ struct Flags {
     /// Checks write-back through losses, joins, partitions and mixed releases.
     #[arg(long, conflicts_with = "outages")]
     write_back: bool,
+    /// Adds CI jobs that make calls of `run`.
+    #[arg(long, conflicts_with_all = ["outages", "write_back"])]
+    calls: bool,
+    /// Restarts the nodes gracefully instead of injecting faults.
+    #[arg(long, requires = "calls")]
+    maintenance: bool,
     /// Prints every event.
     #[arg(long)]
     trace: bool,
@@ -73,7 +79,12 @@ fn main() -> anyhow::Result<ExitCode> {
         let sabotage = flags.hide_pending.then_some(Sabotage::HidePendingWriteBacks);
         let matrix = Outage::matrix();
         let outage = flags.outages.then(|| matrix[seed as usize % matrix.len()]);
-        let variant = if flags.write_back { WRITE_BACK } else { 0 };
+        let variants = [
+            (flags.write_back, WRITE_BACK),
+            (flags.calls, CALLS),
+            (flags.maintenance, MAINTENANCE),
+        ];
+        let variant: u64 = variants.iter().filter(|(is_on, _)| *is_on).map(|(_, bit)| bit).sum();
         let verdict = run(seed | variant, outage, flags.trace, sabotage)?;
         count += 1;
         show(&verdict, flags.list || flags.seed.is_some(), flags.trace);

@@ -33,7 +33,7 @@ const MAX_ATTEMPTS: usize = 4;
 /// State shared by all clients.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<Cluster>,
     /// Names of the clients that have not finished.
     open: Mutex<BTreeSet<String>>,
     /// Output blobs reported to clients. They must stay readable.
@@ -106,16 +106,28 @@ impl Clients {
         begins: Duration,
     ) {
         let clients = Arc::clone(self);
-        lock(&self.open).insert(name.clone());
-        self.cluster.world.spawn("client", async move {
+        self.spawn(name.clone(), async move {
             time::sleep(begins).await;
             clients.upload(&action_request.job).await;
             clients.execute(&name, &action_request).await;
+        });
+    }
+
+    /// Runs a client, which must finish.
+    pub(crate) fn spawn(
+        self: &Arc<Self>,
+        name: String,
+        client: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let clients = Arc::clone(self);
+        lock(&self.open).insert(name.clone());
+        self.cluster.world.spawn("client", async move {
+            client.await;
             lock(&clients.open).remove(&name);
         });
     }
 
-    async fn upload(&self, job: &Job) {
+    pub(crate) async fn upload(&self, job: &Job) {
         loop {
             if let Ok(mut answer) =
                 self.cluster.call(self.random_host(), Request::Write(job.blobs())).await
@@ -331,7 +343,7 @@ impl Clients {
     }
 
     /// Clients use only the nodes without slots, if there are any. Those come first.
-    fn random_host(&self) -> Host {
+    pub(crate) fn random_host(&self) -> Host {
         if let Some(host) = self.only_host.get() {
             return *host;
         }
@@ -340,7 +352,7 @@ impl Clients {
         self.cluster.world.below(if without_slots > 0 { without_slots } else { machines.len() })
     }
 
-    async fn pause(&self) {
+    pub(crate) async fn pause(&self) {
         time::sleep(self.cluster.world.millis(50, 1500)).await;
     }
 }

@@ -4,13 +4,14 @@
 use std::{fmt, sync::Arc};
 
 use bbb_dyn_async::dyn_async;
-use bbb_scheduler::{Outcome, Progress, Staged, Task};
+use bbb_scheduler::{Outcome, Progress, RunnerState, Staged, Task};
 use bbb_store::Error;
 use bbb_worker::{Executor, TaskReporter};
 use tokio::time;
 
 use crate::{
-    job::Job, judge::STABLE_AFTER, net::Host, node::Cluster, storage::NodeStorage, world::note,
+    calls::Runners, job::Job, judge::STABLE_AFTER, net::Host, node::Cluster, storage::NodeStorage,
+    world::note,
 };
 
 /// The executor of one node.
@@ -19,6 +20,7 @@ pub(crate) struct SimulatedExecutor {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) host: Host,
     pub(crate) storage: Arc<NodeStorage>,
+    pub(crate) runners: Runners,
 }
 
 impl SimulatedExecutor {
@@ -47,6 +49,7 @@ impl SimulatedExecutor {
         }
         report.staged(staged);
         report.wait_for_slot().await;
+        task.submission.kind.grant().inspect(|grant| self.runners.add(grant));
         let running = judge.began(task, self.host, job.number);
         report.progress(Progress::Running);
         if world.now() < executor_faults.hangs_until && world.one_in(executor_faults.hangs) {
@@ -74,6 +77,10 @@ impl Executor for SimulatedExecutor {
                 Outcome::Failed(error.to_string())
             }
         }
+    }
+
+    fn runners(&self) -> Vec<RunnerState> {
+        self.runners.states()
     }
 }
 

@@ -1,4 +1,5 @@
-//! Checks that no action runs twice at once and that a refusal costs no attempt, and counts events.
+//! Checks that no action runs twice at once, that no call starts twice, and that a refusal costs no
+//! attempt. Also counts events.
 //!
 //! Duplicates are unavoidable during partitions, so the check applies only to a stable cluster: for
 //! [`STABLE_AFTER`], all nodes have agreed on the scheduler, and no fault has affected it or the
@@ -47,6 +48,8 @@ struct State {
     scheduler: Option<((Host, u64), Duration)>,
     /// Operations whose first attempt a worker has just refused.
     refused: HashSet<OperationId>,
+    /// The jobs that have started as calls.
+    started_calls: HashSet<u64>,
     tally: Tally,
 }
 
@@ -57,6 +60,8 @@ pub struct Tally {
     pub commands: u64,
     /// Operations that clients saw succeed.
     pub decided: u64,
+    /// Calls of `run` that clients saw succeed.
+    pub calls: u64,
     /// Results that came from the action cache.
     pub cached: u64,
     /// Operations that failed after the maximum number of attempts.
@@ -132,7 +137,11 @@ impl Judge {
         let action = task.submission.key.action;
         let since = self.world.now();
         state.commands.insert(number, Command { action, job, host, since, reported: false });
+        let is_repeated_call = task.submission.is_call() && !state.started_calls.insert(job);
         drop(state);
+        if is_repeated_call {
+            self.world.report_violation(format!("the call of job {job} has started twice"));
+        }
         note!(self.world, "job {job} runs on {host}, attempt {}", task.attempt);
         Running { judge: Arc::clone(self), number }
     }

@@ -10,12 +10,14 @@
 //! - No action runs twice at once in a stable cluster.
 //! - Every node serves every acknowledged blob. With write-back, that is checked only in a stable
 //!   cluster; `write_back.rs` checks it through faults.
+//! - A call of `run` starts at most once and ends, and no graceful stop fails it.
 //! - No operation, command or pending write-back remains at the end.
 //!
 //! A cluster is *stable* if its nodes have had no fault for a while; `judge.rs` has the details.
 //! `outage.rs` also checks progress while a part stays broken.
 
 mod bucket;
+mod calls;
 mod client;
 mod clock;
 mod dialer;
@@ -47,6 +49,7 @@ use bbb_sync::lock;
 use tokio::{sync::oneshot, time};
 
 use crate::{client::Clients, node::Cluster, workload::Plan, world::World};
+pub use calls::{CALLS, MAINTENANCE};
 pub use external::EXTERNAL_WORKERS;
 pub use judge::Tally;
 pub use mode::Mode;
@@ -136,7 +139,14 @@ async fn run(world: &World, outage: Option<Outage>, sabotage: Option<Sabotage>) 
         }
     } else {
         plan.start(world, &clients);
-        faults::run(&cluster, plan.fault_kinds, plan.faults_for, plan.fault_every_ms).await;
+        if world.seed() & CALLS != 0 {
+            calls::start_jobs(world, &clients, plan.faults_for);
+        }
+        if world.seed() & MAINTENANCE == 0 {
+            faults::run(&cluster, plan.fault_kinds, plan.faults_for, plan.fault_every_ms).await;
+        } else {
+            calls::restart_gracefully(&cluster, plan.faults_for).await;
+        }
     }
     settle(world, &cluster, &clients).await;
     for machine in &cluster.machines {

@@ -1,19 +1,23 @@
 //! Simulated machines and nodes, and the calls that clients make to them.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use bbb_digest::{Digest, Function};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
-use bbb_node_rpc::work::{StreamEnds, Work};
+use bbb_node_rpc::work::{ClusterDispatch, StreamEnds};
 use bbb_scheduler::{
     Absence, Dispatch, DispatchError, OperationId, OperationState, Submission, Watch, WorkerOffer,
 };
 use bbb_store::{ActionResult, CasExt as _, Error};
 use bbb_sync::lock;
+use bbb_worker::CallDrain;
 use bytes::Bytes;
 use tokio::{
     sync::{mpsc, watch},
@@ -72,8 +76,15 @@ pub(crate) struct Node {
     pub(crate) generation: u64,
     pub(crate) view: watch::Sender<Arc<ClusterView>>,
     /// The interface for other nodes.
-    pub(crate) work: Arc<dyn Work>,
+    pub(crate) work: Arc<ClusterDispatch>,
     pub(crate) tasks: TaskGroup,
+    /// The worker's tasks, which a graceful stop ends first.
+    pub(crate) worker: TaskGroup,
+    pub(crate) call_drain: CallDrain,
+    /// When a graceful stop began its drain.
+    pub(crate) leaving_since: OnceLock<Duration>,
+    /// Whether it refuses the new connections of clients.
+    pub(crate) is_closed: AtomicBool,
     pub(crate) dispatch: Arc<dyn Dispatch>,
     pub(crate) storage: Arc<NodeStorage>,
     pub(crate) vitals: Arc<Vitals>,
@@ -181,7 +192,8 @@ impl Cluster {
         request: Request,
     ) -> Result<StreamEnds<(), Response>, Broken> {
         self.net.travel(CLIENTS, host).await?;
-        let node = self.machines[host].node().ok_or(Broken)?;
+        let node =
+            self.machines[host].node().filter(|it| !it.is_closed.load(Relaxed)).ok_or(Broken)?;
         let (client, server) = StreamEnds::pair(1, BUFFERED_RESPONSES);
         let serving = Arc::clone(&node);
         let cluster = Arc::clone(self);

@@ -8,10 +8,11 @@ use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::work::{ClusterDispatch, WorkSettings};
 use bbb_scheduler::{Dispatch, Scheduler, core::Limits, is_external};
 use bbb_sync::lock;
-use bbb_worker::{Attach, Slots};
+use bbb_worker::{Attach, CallDrain, Slots};
 use tokio::sync::watch;
 
 use crate::{
+    calls::{DRAIN_TIMEOUT, Runners},
     executor::SimulatedExecutor,
     external::LoadBalancer,
     net::Host,
@@ -59,6 +60,7 @@ impl Node {
             cluster: Arc::clone(cluster),
             host: machine.host,
             storage: Arc::clone(&storage),
+            runners: Runners::default(),
         };
         let dispatch: Arc<dyn Dispatch> = Arc::clone(&work) as _;
         let attach: Arc<dyn Attach> = if is_external(&machine.offer.name) {
@@ -66,9 +68,25 @@ impl Node {
         } else {
             Arc::new(Arc::clone(&dispatch))
         };
+        let (worker, call_drain) = (TaskGroup::new("worker"), CallDrain::default());
         Slots::through(machine.offer.clone(), attach, Arc::new(executor))
             .stepping_aside_while(vitals.unfit.subscribe())
-            .start(&tasks);
-        Self { process, generation, view, work, tasks, dispatch, storage, vitals }
+            .with_drain_timeout(DRAIN_TIMEOUT)
+            .with_call_drain(call_drain.clone())
+            .start(&worker);
+        Self {
+            process,
+            generation,
+            view,
+            work,
+            tasks,
+            worker,
+            call_drain,
+            leaving_since: Default::default(),
+            is_closed: Default::default(),
+            dispatch,
+            storage,
+            vitals,
+        }
     }
 }

@@ -53,7 +53,7 @@ impl RemoteWork {
         net.dial(self.from, to).await.map_err(unreachable)?;
         let node = self.cluster.machines[to].node().ok_or(Broken).map_err(unreachable)?;
         let (reply, answer) = oneshot::channel();
-        let asked = ask(Arc::clone(&node.work));
+        let asked = ask(Arc::clone(&node.work) as _);
         node.spawn("call", async move {
             // The caller may be gone.
             let _ = reply.send(asked.await);

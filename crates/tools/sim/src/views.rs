@@ -50,6 +50,8 @@ struct Pair {
     dialled: Duration,
     /// Whether the observed node has stepped aside, as the observer last heard.
     is_unfit: bool,
+    /// Whether the observed generation is stopping, as the observer last heard.
+    is_stopping: bool,
 }
 
 /// The initial view of a node that starts now.
@@ -137,6 +139,7 @@ impl Views {
             notices_after: Duration::ZERO,
             dialled: now,
             is_unfit: false,
+            is_stopping: false,
         });
         if cluster.net.can_dial(observer, other) {
             pair.dialled = now;
@@ -144,6 +147,10 @@ impl Views {
         if pair.dialled == now || cluster.net.can_dial(other, observer) {
             pair.is_unfit = cluster.machines[other].node().is_some_and(|it| it.vitals.is_unfit());
         }
+        // A node acts on its own stop before its peers learn of it.
+        let stopping_since =
+            cluster.machines[other].node().and_then(|it| it.leaving_since.get().copied());
+        pair.is_stopping |= stopping_since.is_some_and(|since| now > since + POLL_INTERVAL);
         if pair.reachable != reachable {
             let notices_after =
                 if reachable { world.millis(100, 1500) } else { world.millis(1500, 4500) };
@@ -163,6 +170,7 @@ impl Views {
                     );
                 }
                 pair.seen = Some(*generation);
+                pair.is_stopping = false;
             }
             (false, Some(seen)) => {
                 (pair.seen, pair.lost) = (None, Some(seen));
@@ -179,14 +187,16 @@ impl Views {
         let (mut members, mut unreachable) = (Vec::new(), Vec::new());
         for ((_, other), pair) in others {
             let Some(generation) = pair.seen else { continue };
-            let other = member(&cluster.machines[*other], generation, pair.is_unfit);
+            let mut other = member(&cluster.machines[*other], generation, pair.is_unfit);
+            other.properties.is_leaving |= pair.is_stopping;
             if cluster.world.now() < pair.dialled + DROP_AFTER {
                 members.push(other);
             } else {
                 unreachable.push((other.id, String::new()));
             }
         }
-        let me = member(&cluster.machines[host], own, node.vitals.is_unfit());
+        let mut me = member(&cluster.machines[host], own, node.vitals.is_unfit());
+        me.properties.is_leaving |= node.leaving_since.get().is_some();
         let view = ClusterView::new(me, members).with_unreachable(unreachable);
         let is_new = node.view.send_if_modified(|shown| {
             let is_new = **shown != view;

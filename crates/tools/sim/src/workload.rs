@@ -65,6 +65,10 @@ impl Plan {
             fault_every_ms: [700, 2500, 8000][world.below(3)],
         };
         plan.executor_faults.hangs_until = plan.faults_for;
+        if world.seed() & crate::MAINTENANCE != 0 {
+            // The simulated stop does not hand pending write-backs over.
+            (plan.executor_faults, plan.write_back_one_in) = (ExecutorFaults::default(), 0);
+        }
         let plan = if world.seed() & BAD_WORKER == 0 { plan } else { plan.with_bad_worker() };
         note!(world, "{plan:?}");
         plan

@@ -5,7 +5,8 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bbb_sim::{
-    BAD_WORKER, EXTERNAL_WORKERS, Mode, Outage, Part, Sabotage, Verdict, WRITE_BACK, simulate,
+    BAD_WORKER, CALLS, EXTERNAL_WORKERS, MAINTENANCE, Mode, Outage, Part, Sabotage, Verdict,
+    WRITE_BACK, simulate,
 };
 use bbb_testing::{seed_count, short_or_long};
 
@@ -64,6 +65,25 @@ fn invariants_hold() {
 #[test]
 fn invariants_hold_with_external_workers() {
     check_invariants(EXTERNAL_WORKERS);
+}
+
+fn check_calls(variant: u64) {
+    for variant in [variant, variant | EXTERNAL_WORKERS] {
+        let count = seed_count(8);
+        let seeds = (0..count).chain(fresh_seeds());
+        let calls: u64 = seeds.map(|seed| passes(seed | variant).tally.calls).sum();
+        assert!(calls > count, "only {calls} calls have passed");
+    }
+}
+
+#[test]
+fn a_call_starts_at_most_once_and_ends() {
+    check_calls(CALLS);
+}
+
+#[test]
+fn graceful_stops_fail_no_call() {
+    check_calls(CALLS | MAINTENANCE);
 }
 
 /// This seed has 80 actions for one slot, and commands that hang.
