@@ -133,8 +133,8 @@ impl ExternalWorker {
         self.call_drain.awaited()
     }
 
-    /// Takes actions in `tasks` until a signal comes. Then it waits for its calls of `run`, and lets
-    /// its actions finish for up to `drain`.
+    /// Takes actions in `tasks` until a signal comes. Then it waits for its calls of `run`, and
+    /// lets its actions finish for up to `drain`.
     ///
     /// # Errors
     /// One line, if the cluster refuses the worker or a task of `tasks` fails. Running actions are

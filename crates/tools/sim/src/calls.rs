@@ -1,7 +1,7 @@
 //! The calls of the subcommand `run`: CI jobs that make them, their runners, and rolling restarts.
 //!
-//! Whatever the faults, the command of a step starts at most once, and its call ends. Graceful stops
-//! alone fail no call.
+//! Whatever the faults, the command of a step starts at most once, and its call ends. Graceful
+//! stops alone fail no call.
 
 use std::{
     collections::BTreeSet,
