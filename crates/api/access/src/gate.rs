@@ -12,7 +12,7 @@ use bbb_store::{
 use crate::{
     audit::Audit,
     authenticator::Authenticator,
-    caller::Caller,
+    caller::{Caller, Credential, Interface, KnownHeader},
     identities::Identities,
     leased::InputsCache,
     policy::{ByIdentity, NodesOnly, Policy},
@@ -233,6 +233,29 @@ impl Gate {
     ) -> Result<Arc<dyn Cas>> {
         self.authorize(caller, instance, Rights::READ)?;
         Ok(self.0.writable.get(instance).cas)
+    }
+
+    /// Whether `caller` may be led to the files and the output of a private action, which the
+    /// identity `owner` has submitted in `scope`. Without a policy file, all who may execute are one
+    /// identity.
+    pub fn shows_private(
+        &self,
+        caller: &Caller,
+        instance: &InstanceName,
+        (owner, scope): (&str, &str),
+    ) -> bool {
+        let rights = self.0.policy.rights(caller, instance);
+        let may_be_owner = match (caller.interface(), caller.credential()) {
+            _ if caller.identity().is_some() => true,
+            (Interface::Api, _) => rights.allows_any(Rights::EXECUTE),
+            // The web UI gives all its visitors the same rights.
+            (Interface::WebUi, Credential::Header(header) | Credential::Session(header)) => {
+                matches!(header, KnownHeader::Writer(_))
+            }
+            (Interface::WebUi, _) => self.0.policy.is_open(),
+        };
+        rights.allows_any(Rights::ADMIN)
+            || may_be_owner && (caller.name(), caller.scope_name(instance)) == (owner, scope)
     }
 
     /// Returns the rights of `caller` in `instance`. A service calls this before it hands a request

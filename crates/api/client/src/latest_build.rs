@@ -1,11 +1,15 @@
 //! Finds the latest build of the checkout around the current folder, for `report` and `log`.
 //!
-//! A build names its branch only if CI, `run` or a workspace status script tells it. One that names
+//! If this job has made calls of `run`, that is its latest call, unless Bazel has run in this
+//! workspace since. A call stands for the builds that its command has started.
+//!
+//! Otherwise it is the latest build of the branch. A build names its branch only if CI, `run` or a workspace status script tells it. One that names
 //! none counts if it ran in this workspace while the branch was checked out. A build that fails
 //! early names little, and counts unless that little contradicts. Otherwise the build before it
 //! would be shown, which may have passed.
 
 use std::{
+    collections::HashSet,
     fmt,
     ops::Range,
     path::Path,
@@ -14,17 +18,27 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_rows::spelling;
+use bbb_rows::{CALL_TOOL, spelling};
 use chrono::{DateTime, SecondsFormat};
 use serde::Deserialize;
 
-use crate::{connection::Connection, warn, whoami, workspace::root_around};
+use crate::{
+    connection::Connection,
+    run::{
+        job::Job,
+        record::{LocalCall, job_name},
+    },
+    warn, whoami,
+    workspace::root_around,
+};
 
 /// A build that has just ended takes up to this long to be in every node's list. Without the wait,
 /// the verdict of the build before it would be shown.
 const LISTING_DELAY: Duration = Duration::from_secs(3);
 /// Commands of Bazel that send build events, but build nothing.
 const OTHER_COMMANDS: [&str; 7] = ["aquery", "clean", "cquery", "fetch", "info", "mod", "query"];
+/// What Bazel calls a machine whose own name does not resolve.
+const UNKNOWN_HOST: &str = "unknown";
 
 /// What the builds of a checkout have in common.
 struct Checkout {
@@ -37,6 +51,10 @@ struct Checkout {
     workspace_folder: String,
     /// When HEAD was at `revision`, in Unix milliseconds.
     periods: Vec<Range<i64>>,
+    /// The group of this job's calls.
+    job: String,
+    /// The latest of them from this checkout.
+    call: Option<LocalCall>,
 }
 
 #[derive(Deserialize)]
@@ -50,6 +68,9 @@ struct ListedBuild {
     id: String,
     status: String,
     has_events: bool,
+    tool: String,
+    build_id: String,
+    group: String,
     command: String,
     pattern: String,
     user: String,
@@ -60,50 +81,55 @@ struct ListedBuild {
     branch: String,
     commit: String,
     started_ms: i64,
+    duration_ms: i64,
 }
 
-/// Returns the build's id, and says on stderr which build that is. The caller's own builds come
-/// before those of other identities, such as another job of CI.
-pub(crate) async fn find(connection: &Connection) -> anyhow::Result<String> {
+/// The build that `report` and `log` show.
+pub(crate) struct FoundBuild {
+    pub(crate) id: String,
+    /// What this machine knows of it, if it is the latest call of this checkout.
+    pub(crate) call: Option<LocalCall>,
+}
+
+/// Finds the build, and says on stderr which one that is. The job's own calls come before the other
+/// builds of the branch, and the caller's own builds before those of other identities.
+pub(crate) async fn find(connection: &Connection) -> anyhow::Result<FoundBuild> {
     let checkout = Checkout::here().context("name a build, or run this in a Git checkout")?;
-    let (kind, revision) = &checkout.revision;
     let introduction = connection.get_text(whoami::PATH).await?;
     let identity = introduction.lines().next().and_then(|it| it.strip_prefix("You are "));
     let identity = identity.and_then(|it| it.strip_suffix('.')).unwrap_or_default();
-    // Bazel may have another credential than this command, so the builds of this workspace count.
-    let is_own = |build: &&ListedBuild| {
-        ["", identity].contains(&&*build.identity)
-            || !build.names_revision() && !build.user.is_empty()
-    };
     tokio::time::sleep(LISTING_DELAY).await;
-    let repositories = checkout.repositories.iter().map(String::as_str).chain([""]);
-    let of_revision = repositories.map(|repo| [(*kind, &**revision), ("repo", repo)]);
-    let unnamed = [&*checkout.host, &checkout.user, ""].map(|word| [("q", word), ("repo", "")]);
-    let mut builds = Vec::new();
-    for filter in of_revision.chain(unnamed) {
-        let path = format!("/i.json?{}", serde_urlencoded::to_string(filter)?);
-        let list: BuildList = serde_json::from_str(&connection.get_text(&path).await?)?;
-        builds.extend(list.builds.into_iter().filter(|build| checkout.has(build)));
-    }
-    builds.retain(|build| build.names_origin() || is_own(&build));
-    builds.sort_by_key(|build| build.started_ms);
+    let builds = checkout.candidates(checkout.list(connection).await?, identity);
+    let (kind, revision) = &checkout.revision;
     let latest = builds.last().with_context(|| {
         format!(
             "the cluster lists no build of the {kind} {revision} of this repository; name a build, \
              or check that --bes_backend names this cluster"
         )
     })?;
-    let own = builds.iter().rfind(is_own).filter(|own| own.id != latest.id);
+    let own = builds.iter().rfind(|it| it.is_of(identity)).filter(|own| own.id != latest.id);
+    let shown = own.unwrap_or(latest);
+    let of = if shown.is_call() && !checkout.has(shown) { "this job" } else { revision };
     if let Some(own) = own {
-        warn(&format!("your latest build of {revision} is {own}"));
+        warn(&format!("your latest build of {of} is {own}"));
         warn(&format!("a later one of another identity is {latest}"));
     } else {
-        warn(&format!("the latest build of {revision} is {latest}"));
+        warn(&format!("the latest build of {of} is {latest}"));
     }
-    Ok(own.unwrap_or(latest).id.clone())
+    Ok(FoundBuild { id: shown.id.clone(), call: checkout.call.filter(|call| call.id == shown.id) })
 }
 
 impl ListedBuild {
+    fn is_call(&self) -> bool {
+        self.tool == CALL_TOOL
+    }
+
+    /// Bazel may have another credential than this command, so the builds of this workspace count.
+    fn is_of(&self, identity: &str) -> bool {
+        ["", identity].contains(&&*self.identity)
+            || !self.names_revision() && !self.user.is_empty() && self.host != UNKNOWN_HOST
+    }
+
     fn names_revision(&self) -> bool {
         !self.branch.is_empty() || !self.commit.is_empty()
     }
@@ -118,14 +144,16 @@ impl fmt::Display for ListedBuild {
         let time = DateTime::from_timestamp_millis(self.started_ms).unwrap_or_default();
         let time = time.to_rfc3339_opts(SecondsFormat::Secs, true);
         let user = if self.identity.is_empty() { &self.user } else { &self.identity };
-        let mut text = format!("{}:", self.id);
+        let mut text = format!("{}:{}", self.id, if self.is_call() { " run --" } else { "" });
         for (word, fact) in
             [("", &self.command), ("", &self.pattern), ("by ", user), ("on ", &self.host)]
         {
             text.extend((!fact.is_empty()).then(|| format!(" {word}{fact}")));
         }
         write!(f, "{} at {time}", text.replace(char::is_control, " "))?;
-        if !self.names_origin() {
+        if self.host == UNKNOWN_HOST && !self.names_revision() {
+            f.write_str("; its machine has no name, so it may be another checkout's")?;
+        } else if !self.names_origin() && !self.is_call() {
             f.write_str("; it ended before it named its machine, so it may be another checkout's")?;
         }
         Ok(())
@@ -141,9 +169,13 @@ impl Checkout {
             Err(_) => ("commit", git(&["rev-parse", "HEAD"])?),
         };
         let remotes = git(&["remote", "--verbose"])?;
-        let urls = remotes.lines().filter_map(|line| line.split_whitespace().nth(1));
+        // A build may name an address as it is written, or as git's `insteadOf` rewrites it.
+        let written = git(&["config", "--get-regexp", r"^remote\..*\.url$"]).unwrap_or_default();
+        let lines = remotes.lines().chain(written.lines());
+        let urls = lines.filter_map(|line| line.split_whitespace().nth(1));
         let mut repositories =
             Vec::from_iter(urls.map(|url| spelling::repository(url).into_owned()));
+        repositories.sort();
         repositories.dedup();
         let here = std::env::current_dir()?;
         let workspace = root_around(&here).and_then(Path::file_name).unwrap_or_default();
@@ -151,7 +183,11 @@ impl Checkout {
         let reflog = git(&["reflog", "--date=unix", "--format=%gd %gs"]).unwrap_or_default();
         let mut periods = earlier_periods(&reflog, &revision.1);
         periods.push(switched.as_millis().try_into()?..i64::MAX);
+        let git_folder = git(&["rev-parse", "--absolute-git-dir"])?;
+        let job = Job::here(git_folder.as_ref());
         Ok(Self {
+            job: job_name(&job),
+            call: LocalCall::latest(git_folder.as_ref(), &job),
             revision,
             repositories,
             host: short_name(&host).to_owned(),
@@ -161,15 +197,75 @@ impl Checkout {
         })
     }
 
+    /// The latest builds that may be this checkout's, each once and the earliest first.
+    async fn list(&self, connection: &Connection) -> anyhow::Result<Vec<ListedBuild>> {
+        let (kind, revision) = &self.revision;
+        let repositories = self.repositories.iter().map(String::as_str).chain([""]);
+        let of_revision = repositories.map(|repo| [(*kind, &**revision), ("repo", repo)]);
+        let unnamed =
+            [&*self.host, UNKNOWN_HOST, &self.user, ""].map(|it| [("q", it), ("repo", "")]);
+        let of_job = [("group", &*self.job), ("tool", CALL_TOOL)];
+        let mut builds = Vec::new();
+        for filter in Vec::from_iter(of_revision.chain(unnamed).chain([of_job])) {
+            let path = format!("/i.json?{}", serde_urlencoded::to_string(filter)?);
+            let list: BuildList = serde_json::from_str(&connection.get_text(&path).await?)?;
+            builds.extend(list.builds);
+        }
+        builds.sort_by(|a, b| (a.started_ms, &a.id).cmp(&(b.started_ms, &b.id)));
+        builds.dedup_by(|a, b| a.id == b.id);
+        Ok(builds)
+    }
+
+    /// Those of the `listed` builds among which the latest is chosen, the earliest first.
+    fn candidates(&self, listed: Vec<ListedBuild>, identity: &str) -> Vec<ListedBuild> {
+        let local = self.call.as_ref();
+        let is_local = |build: &ListedBuild| local.is_some_and(|call| call.id == build.id);
+        let ids = listed.iter().filter(|build| build.is_call()).map(|call| &call.id);
+        let ids: HashSet<_> = ids.chain(local.map(|call| &call.id)).cloned().collect();
+        let listed = listed.into_iter().filter(|it| it.is_call() || !ids.contains(&it.build_id));
+        // Anybody can name a job.
+        let is_of_job = |it: &ListedBuild| {
+            it.is_call() && (is_local(it) || it.group == self.job && it.is_of(identity))
+        };
+        let (mut calls, mut others): (Vec<_>, Vec<_>) = listed.partition(is_of_job);
+        others.retain(|build| self.has(build) && (build.names_origin() || build.is_of(identity)));
+        if let Some(call) = local.filter(|_| !calls.iter().any(is_local)) {
+            calls.push(ListedBuild {
+                id: call.id.clone(),
+                tool: CALL_TOOL.to_owned(),
+                command: call.program.clone(),
+                started_ms: call.latest_ms,
+                ..ListedBuild::default()
+            });
+        }
+        let Some(last) = calls.last() else { return others };
+        // Bazel dates its builds by this machine's clock, and the cluster dates calls by its own.
+        let end_ms = match local.filter(|_| is_local(last)) {
+            Some(call) => call.latest_ms,
+            None => last.started_ms.saturating_add(last.duration_ms),
+        };
+        let is_here = |build: &ListedBuild| !build.names_origin() || self.is_workspace_of(build);
+        others.retain(|build| !build.is_call() && build.started_ms >= end_ms && is_here(build));
+        calls.extend(others);
+        calls
+    }
+
+    fn is_workspace_of(&self, build: &ListedBuild) -> bool {
+        let is_this_host = if build.host == UNKNOWN_HOST {
+            self.user.is_empty() || self.user == build.user
+        } else {
+            short_name(&build.host).eq_ignore_ascii_case(&self.host)
+        };
+        is_this_host && build.workspace_folder == self.workspace_folder
+    }
+
     fn has(&self, build: &ListedBuild) -> bool {
         let was_checked_out = self.periods.iter().any(|it| it.contains(&build.started_ms));
         let is_of_checkout = if build.names_revision() {
             let (kind, revision) = &self.revision;
             revision == if *kind == "branch" { &build.branch } else { &build.commit }
         } else if build.names_origin() {
-            short_name(&build.host).eq_ignore_ascii_case(&self.host)
-                && build.workspace_folder == self.workspace_folder
-                && was_checked_out
+            self.is_workspace_of(build) && was_checked_out
         } else {
             ["", &self.user].contains(&&*build.user)
                 && ["", &self.workspace_folder].contains(&&*build.workspace_folder)
@@ -180,7 +276,7 @@ impl Checkout {
         let is_same = |repository: &String| repository.eq_ignore_ascii_case(&build.repo);
         is_of_checkout
             && (build.repo.is_empty() || self.repositories.iter().any(is_same))
-            && !OTHER_COMMANDS.contains(&&*build.command)
+            && (build.is_call() || !OTHER_COMMANDS.contains(&&*build.command))
     }
 }
 
@@ -214,16 +310,54 @@ fn git(arguments: &[&str]) -> anyhow::Result<String> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_build_of_another_branch_repository_or_workspace_is_never_taken() {
-        let checkout = Checkout {
+    fn checkout() -> Checkout {
+        Checkout {
+            job: "job-1".into(),
+            call: None,
             revision: ("branch", "fix".into()),
             repositories: vec!["https://git.example/app".into()],
             host: "desk".into(),
             user: "ann".into(),
             workspace_folder: "app".into(),
             periods: vec![10..20, 100..i64::MAX],
+        }
+    }
+
+    #[test]
+    fn the_latest_call_of_the_job_counts_until_bazel_runs_in_this_workspace() {
+        let call = |id, job, ms| {
+            format!(
+                r#""id": "{id}", "tool": "run", "group": "{job}", "branch": "fix", "started_ms": {ms}"#
+            )
         };
+        let bazel = |keys| format!(r#""id": "bazel", "branch": "fix", {keys}"#);
+        let here = r#""host": "desk", "workspace_folder": "app""#;
+        for (local, later, expected) in [
+            (None, call("other", "job-2", 300), "first"),
+            (None, call("second", "job-1", 300), "second"),
+            (None, call("forged", "job-1", 300) + r#", "identity": "bob""#, "first"),
+            (None, bazel(r#""host": "elsewhere", "started_ms": 300"#.to_owned()), "first"),
+            (None, bazel(format!(r#"{here}, "started_ms": 300"#)), "bazel"),
+            (None, bazel(format!(r#"{here}, "started_ms": 300, "build_id": "first""#)), "first"),
+            // The node's clock is ahead.
+            (Some("unlisted"), call("second", "job-1", 900), "unlisted"),
+            (Some("first"), call("second", "job-1", 300), "second"),
+            (Some("unlisted"), bazel(format!(r#"{here}, "started_ms": 249"#)), "unlisted"),
+            (Some("unlisted"), bazel(format!(r#"{here}, "started_ms": 251"#)), "bazel"),
+        ] {
+            let mut checkout = checkout();
+            let json = |id| format!(r#"{{"id": "{id}", "latest_ms": 250}}"#);
+            checkout.call = local.map(|id| serde_json::from_str(&json(id)).unwrap());
+            let listed = format!("[{{{}}}, {{{later}}}]", call("first", "job-1", 200));
+            let found = checkout.candidates(serde_json::from_str(&listed).unwrap(), "ann");
+            assert_eq!(found.last().unwrap().id, expected, "{local:?} {later}");
+        }
+    }
+
+    #[test]
+    fn a_build_of_another_branch_repository_or_workspace_is_never_taken() {
+        let checkout = checkout();
+        let unknown = r#""host": "unknown", "workspace_folder": "app", "started_ms": 100"#;
         let local = r#""host": "desk.example", "workspace_folder": "app""#;
         let early = r#""has_events": true, "started_ms": 100"#;
         for (keys, is_taken) in [
@@ -236,6 +370,8 @@ mod tests {
             (r#""host": "desk", "workspace_folder": "other", "started_ms": 100"#, false),
             (r#""host": "desk2", "workspace_folder": "app", "started_ms": 100"#, false),
             (&format!(r#"{local}, "started_ms": 15"#), true),
+            (&format!(r#"{unknown}, "user": "ann""#), true),
+            (&format!(r#"{unknown}, "user": "bob""#), false),
             (early, true),
             (&format!(r#"{early}, "user": "ann", "workspace_folder": "app""#), true),
             (&format!(r#"{early}, "user": "bob""#), false),

@@ -6,7 +6,10 @@ use std::{io::Write, time::Duration};
 
 use anyhow::Context as _;
 
-use crate::{report, retry::RetryPolicy, server::ServerArgs, stream_reader::StreamReader};
+use crate::{
+    latest_build::FoundBuild, report, retry::RetryPolicy, server::ServerArgs,
+    stream_reader::StreamReader,
+};
 
 /// How long the events and rows of a build that has just ended are awaited.
 const MAX_WAIT: Duration = Duration::from_secs(30);
@@ -57,7 +60,11 @@ pub(crate) async fn run(
 
 async fn of_target(server: ServerArgs, build: Option<&str>, label: &str) -> anyhow::Result<String> {
     let connection = server.or_inferred(build)?.connect().await?;
-    let id = report::build_id(&connection, build).await?;
+    let FoundBuild { id, call } = report::find_build(&connection, build).await?;
+    anyhow::ensure!(
+        call.is_none_or(|call| call.is_accepted),
+        "that call has not started, so it has no log; report says why"
+    );
     let page = format!("/log/target?{}", serde_urlencoded::to_string([("label", label)])?);
     report::poll(&connection, &id, &page, MAX_WAIT).await?.map_err(anyhow::Error::msg)
 }

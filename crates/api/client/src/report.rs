@@ -6,10 +6,18 @@ use std::time::Duration;
 use http::StatusCode;
 use tokio::time::{Instant, sleep};
 
-use crate::{connection::Connection, latest_build, server::ServerArgs};
+use crate::{
+    connection::Connection,
+    latest_build::{self, FoundBuild},
+    run::record::LocalCall,
+    server::ServerArgs,
+};
 
 /// The time between two requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long the report of a call that has failed here waits for the cluster's part.
+const OWN_FAILURE_WAIT: Duration = Duration::from_secs(10);
 
 /// The command line of `report`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -31,15 +39,53 @@ pub struct Args {
 /// If the node cannot be reached or refuses, or does not know the build when `--wait` is over.
 pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
     let connection = server.or_inferred(build.as_deref())?.connect().await?;
-    let id = build_id(&connection, build.as_deref()).await?;
-    Ok(poll(&connection, &id, ".md", wait).await?.unwrap_or_else(|so_far| so_far))
+    let FoundBuild { id, call } = find_build(&connection, build.as_deref()).await?;
+    let fetch = async |wait| {
+        let report = poll(&connection, &id, ".md", wait).await?;
+        anyhow::Ok(report.unwrap_or_else(|so_far| so_far))
+    };
+    match call {
+        Some(call) if !call.is_accepted => Ok(with_local_verdict(&call, "")),
+        Some(call) if !call.failure.is_empty() => {
+            let report = fetch(wait.min(OWN_FAILURE_WAIT)).await.unwrap_or_default();
+            Ok(with_local_verdict(&call, &report))
+        }
+        Some(call) => Ok(with_local_verdict(&call, &fetch(wait).await?)),
+        None => fetch(wait).await,
+    }
 }
 
-/// The id in what the user has typed, or without that the id of the checkout's latest build.
-pub(crate) async fn build_id(
+/// The cluster's `report` of a call, which may be empty, with the verdict that `run` has given here.
+/// They differ if `run` has failed or was interrupted before or after its command.
+fn with_local_verdict(call: &LocalCall, report: &str) -> String {
+    let (heading, rest) = report.split_once("\n\n").unwrap_or((report, ""));
+    let own_title = code_span(&format!("run -- {}", call.program));
+    let (verdict, title) = heading.split_once(": ").unwrap_or(("", &own_title));
+    let (verdict, why) = match call.exit_code {
+        Some(code) if !call.failure.is_empty() => {
+            ("Failed", format!("`run` exited with {code}: {}", code_span(&call.failure)))
+        }
+        Some(code @ 1..) if !["## Failed", "## Cancelled"].contains(&verdict) => {
+            ("Failed", format!("`run` exited with {code}."))
+        }
+        _ if report.is_empty() => {
+            ("Not started", "`run` was stopped, or is still sending the files.".to_owned())
+        }
+        _ => return report.to_owned(),
+    };
+    format!("## {verdict}: {title}\n\n{why}\n\n{rest}")
+}
+
+/// Markdown in which `text` forms no link and no markup.
+fn code_span(text: &str) -> String {
+    format!("`{}`", text.replace(char::is_control, " ").replace('`', "'"))
+}
+
+/// The build that the user has typed, or without that the checkout's latest.
+pub(crate) async fn find_build(
     connection: &Connection,
     typed: Option<&str>,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<FoundBuild> {
     let Some(typed) = typed else { return latest_build::find(connection).await };
     anyhow::ensure!(
         !typed.starts_with(['/', ':', '@']) || typed.starts_with("/i"),
@@ -47,7 +93,7 @@ pub(crate) async fn build_id(
     );
     let id = bbb_rows::build_id_in(typed);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
-    Ok(id.to_owned())
+    Ok(FoundBuild { id: id.to_owned(), call: None })
 }
 
 /// Fetches the page of a build whose path ends in `suffix`, until it is final. If it is not after

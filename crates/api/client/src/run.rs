@@ -9,7 +9,9 @@ mod call;
 mod digests;
 mod git;
 mod git_index;
+pub(crate) mod job;
 mod outputs;
+pub(crate) mod record;
 mod tree;
 
 use std::{
@@ -35,6 +37,8 @@ use self::{
     bazel::BazelSetup,
     call::Ended,
     git::Checkout,
+    job::Job,
+    record::CallRecord,
     tree::{InputTree, SentFiles},
 };
 use crate::{
@@ -87,7 +91,10 @@ pub struct Args {
 
 /// Runs the command, and exits with its code.
 pub(crate) async fn run(args: Args) {
-    let code = call_and_fetch(args).await.unwrap_or_else(|error| {
+    let record = CallRecord::new(&args.command);
+    let ended = call_and_fetch(args, &record).await;
+    record.end(&ended);
+    let code = ended.unwrap_or_else(|error| {
         warn(&format!("{error:#}"));
         OWN_FAILURE
     });
@@ -95,11 +102,12 @@ pub(crate) async fn run(args: Args) {
     std::process::exit(code)
 }
 
-async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
+async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> {
     let checkout = Checkout::here()?;
-    let secrets = args.secret_headers()?;
+    record.begin(&checkout.git_folder, &Job::here(&checkout.git_folder));
+    let mut secrets = args.secret_headers()?;
     let setup = BazelSetup::of(&Workspace::here());
-    let server = args.server.clone().or_inferred(None)?;
+    let server = args.server.clone().or_inferred_for_files()?;
     // Other people write `.bazelrc` (ADR 97).
     anyhow::ensure!(
         secrets.is_empty() || !server.is_inferred() || server.stored_credentials()?.is_some(),
@@ -110,6 +118,8 @@ async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
     let image = args.image();
     let origin = server.host_and_origin()?.1;
     let bazelrc = setup.bazelrc(&checkout, &origin, &instance, image.as_deref(), &args.command);
+    let bazelrc = format!("{bazelrc}common --build_request_id={}\n", record.id());
+    secrets.extend(record.headers(&checkout, &origin)?);
     let mut generated = checkout.git_files(&format!("{CHECKOUT}/.git"))?;
     generated.push((".bazelrc".into(), bazelrc.into()));
     let command = args.encoded_command(&checkout)?;
@@ -121,11 +131,11 @@ async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
     let messages = HashMap::from([action, command].map(blob));
     let cas = RemoteCas { connection: server.connect().await?, instance };
     tree.upload(&cas, messages.clone(), /* trusts_directories */ true).await?;
-    let mut ended = call::execute(&cas, digest, &secrets).await?;
+    let mut ended = call::execute(&cas, digest, &secrets, record).await?;
     if let Ended::MissingInputs(_) = ended {
         // The command has not started, so this repeats nothing.
         tree.upload(&cas, messages, /* trusts_directories */ false).await?;
-        ended = call::execute(&cas, digest, &secrets).await?;
+        ended = call::execute(&cas, digest, &secrets, record).await?;
     }
     match ended {
         Ended::MissingInputs(why) => anyhow::bail!("the cluster does not keep the files: {why}"),

@@ -131,6 +131,14 @@ impl ServerArgs {
         let source = if link.is_some() { ServerSource::Link } else { ServerSource::Bazelrc };
         let inferred = link.or_else(|| server_from_bazelrc(&workspace, has_secret, has_local_node));
         let Some(inferred) = inferred else { return Ok(self) };
+        // Many public repositories have a config for a service that few of their users call.
+        if source == ServerSource::Bazelrc
+            && workspace.default_server().is_none()
+            && self.uses_invitation()
+            && !self.has_login_for(&inferred)?
+        {
+            return Ok(self);
+        }
         if !self.address().is_ok_and(|named| named.is_same(&inferred)) {
             if source == ServerSource::Bazelrc {
                 anyhow::ensure!(
@@ -155,6 +163,41 @@ impl ServerArgs {
             }
         }
         Ok(self)
+    }
+
+    /// Like [`Self::or_inferred`], for a command that uploads the checkout. A server of `.bazelrc`
+    /// counts only if the user has chosen it too: by a login, or without any invitation by having it
+    /// execute every build.
+    pub(crate) fn or_inferred_for_files(self) -> anyhow::Result<Self> {
+        let invited = StoredCredentials::invited_server();
+        let found = self.or_inferred(None)?;
+        if !found.is_inferred() || found.stored_credentials()?.is_some() {
+            return Ok(found);
+        }
+        let address = found.address()?;
+        let why = match invited {
+            Some(invited) => format!("your invitation is for {invited}"),
+            None if Workspace::here().default_executor().is_some_and(|it| it.is_same(&address)) => {
+                return Ok(found);
+            }
+            None => "it does not execute your builds".to_owned(),
+        };
+        anyhow::bail!(
+            "your files are not sent to {address}, because only .bazelrc names it, and {why}; \
+             choose a server with --server or {SERVER_VARIABLE}"
+        )
+    }
+
+    /// Whether the server is that of an invitation, if nothing else names one.
+    fn uses_invitation(&self) -> bool {
+        self.header.is_empty() && invited_server().is_some()
+    }
+
+    fn has_login_for(&self, server: &Address) -> anyhow::Result<bool> {
+        let server = Some(server.to_string());
+        let inferred = Self { server, source: ServerSource::Bazelrc, ..self.clone() };
+        // Flags for TLS that do not suit the server show that it is not meant.
+        Ok(inferred.address().is_ok() && inferred.stored_credentials()?.is_some())
     }
 
     /// Checks that this client would accept a server with the PEM certificates in `chain`.
@@ -318,9 +361,11 @@ fn server_from_bazelrc(
 }
 
 fn default_server() -> String {
-    let invited =
-        StoredCredentials::invited_server().filter(|_| variable(TOKEN_VARIABLE).is_none());
-    invited.unwrap_or_else(|| DEFAULT_SERVER.to_owned())
+    invited_server().unwrap_or_else(|| DEFAULT_SERVER.to_owned())
+}
+
+fn invited_server() -> Option<String> {
+    StoredCredentials::invited_server().filter(|_| variable(TOKEN_VARIABLE).is_none())
 }
 
 fn has_local_node() -> bool {

@@ -86,6 +86,11 @@ impl Workspace {
         servers(&BazelOptions::with(&self.lines, None)).next()
     }
 
+    /// The server that executes the actions of a build without `--config`.
+    pub(crate) fn default_executor(&self) -> Option<Address> {
+        Address::of_bazel_flag(BazelOptions::with(&self.lines, None).last("remote_executor")?)
+    }
+
     /// The different servers of builds with one `--config`.
     pub(crate) fn servers_of_configs(&self) -> Vec<Address> {
         let mut all = Vec::<Address>::new();

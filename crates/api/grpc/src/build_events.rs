@@ -1,7 +1,7 @@
 //! The Build Event Service (`PublishBuildEvent`, Bazel's `--bes_backend`). Removes the gRPC
 //! framing, passes the event bytes to [`Ingest`], and streams the acknowledgements back.
 
-use axum::{Router, body::BodyDataStream, routing::post};
+use axum::{Router, body::Body, body::BodyDataStream, routing::post};
 use bbb_access::{Caller, Rights};
 use bbb_build_events::{Acks, Ingest, MessagePiece, Sender, StreamError};
 use bbb_reapi::Invalid;
@@ -32,29 +32,26 @@ pub fn routes(ingest: Ingest) -> Router {
 
 /// Lifecycle events add nothing to the stream, and are discarded.
 async fn publish_lifecycle_event(request: Request) -> Response {
-    match pieces(request).try_for_each(async |_| Ok(())).await {
+    match event_pieces(request.into_body()).try_for_each(async |_| Ok(())).await {
         Ok(()) => wire::unary(Message::encoded(Bytes::new())),
         Err(error) => wire::refuse(stream_status(error)),
     }
 }
 
 fn publish_stream(ingest: &Ingest, request: Request) -> Response {
-    let sender = request.extensions().get().and_then(sender);
-    let acks = ingest.receive(sender, pieces(request).boxed());
+    let sender = request.extensions().get().and_then(|caller| sender(caller, Rights::EVENTS));
+    let acks = ingest.receive(sender, event_pieces(request.into_body()).boxed());
     wire::streaming(acks.map_err(stream_status).map_ok(responses).try_flatten(), None)
 }
 
-/// The identity and permissions under which the caller's events are stored. `None` without a policy
-/// file.
-fn sender(caller: &Caller) -> Option<Sender> {
+/// The identity under which a build of the caller is stored, and where it has the `right` to such
+/// builds. `None` without a policy file.
+pub(crate) fn sender(caller: &Caller, right: Rights) -> Option<Sender> {
     let identity = caller.identity()?;
     Some(Sender {
         identity: identity.name().to_string(),
-        scope: identity
-            .scope_with(Rights::EVENTS)
-            .map(|it| it.name.to_string())
-            .unwrap_or_default(),
-        instances: identity.instances_with(Rights::EVENTS),
+        scope: identity.scope_with(right).map(|it| it.name.to_string()).unwrap_or_default(),
+        instances: identity.instances_with(right),
         is_admin: identity.rights_everywhere().allows_any(Rights::ADMIN),
     })
 }
@@ -73,8 +70,9 @@ fn stream_status(error: StreamError) -> Status {
     }
 }
 
-fn pieces(request: Request) -> impl Stream<Item = Result<MessagePiece, StreamError>> {
-    let body = request.into_body().into_data_stream();
+/// The messages in the body of a request, without their gRPC framing.
+pub fn event_pieces(body: Body) -> impl Stream<Item = Result<MessagePiece, StreamError>> {
+    let body = body.into_data_stream();
     let pieces = PieceReader { body, unread: Bytes::new(), message_left: 0 };
     stream::try_unfold(pieces, |mut pieces| async {
         Ok(pieces.next().await?.map(|piece| (piece, pieces)))
@@ -131,8 +129,6 @@ impl PieceReader {
 mod tests {
     use std::convert::Infallible;
 
-    use axum::body::Body;
-
     use super::*;
 
     /// The messages of `body`, each followed by a semicolon.
@@ -140,7 +136,7 @@ mod tests {
         let frames = stream::iter(body.chunks(frame_bytes)).map(Ok::<_, Infallible>);
         let text =
             |piece: MessagePiece| piece.bytes.into_iter().chain(piece.ends_message.then_some(b';'));
-        let pieces = pieces(Request::new(Body::from_stream(frames)));
+        let pieces = event_pieces(Body::from_stream(frames));
         pieces.map_ok(|piece| text(piece).collect::<Vec<_>>()).try_concat().await
     }
 

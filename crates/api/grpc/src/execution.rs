@@ -11,6 +11,7 @@
 
 mod admission;
 mod cache_state;
+mod call_build;
 mod calls;
 mod dependencies;
 mod loaded;
@@ -31,6 +32,7 @@ pub use server::ExecutionServer;
 use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Gate, Rights};
+use bbb_build_events::Ingest;
 use bbb_digest::Digest;
 use bbb_port::client;
 use bbb_reapi::{
@@ -78,6 +80,8 @@ pub struct Execution {
     dispatch: Arc<dyn Dispatch>,
     settings: ExecutionSettings,
     tracker: Tracker,
+    /// Lists the calls of `run` as builds.
+    builds: Option<Ingest>,
     /// The outputs of each build's latest actions, from which dependencies are inferred.
     recent_outputs: Arc<RecentOutputs>,
     /// The ignored platform headers that have been logged, so that each is logged once.
@@ -96,6 +100,7 @@ impl Execution {
             dispatch,
             settings,
             tracker: Tracker::default(),
+            builds: None,
             recent_outputs: Arc::new(RecentOutputs::new()),
             logged_headers: Arc::default(),
             reuse: None,
@@ -107,6 +112,12 @@ impl Execution {
     #[must_use]
     pub fn with_tracker(self, tracker: Tracker) -> Self {
         Self { tracker, ..self }
+    }
+
+    /// Records each call of `run` as a build. It needs [`Self::with_tracker`].
+    #[must_use]
+    pub fn with_builds(self, builds: Ingest) -> Self {
+        Self { builds: Some(builds), ..self }
     }
 
     /// Enables result reuse after a cache miss; see [`Reuse`].
@@ -187,8 +198,18 @@ pub(crate) async fn find(
     gate.authorize(caller, &name.instance, needed).map_err(|error| error.into_status())?;
     let found = dispatch.find(name.id).await.map_err(|error| error.into_status())?;
     let mut watch = found.ok_or_else(unknown)?;
+    let state = watch.current();
     // Instances are isolated: an operation of another instance is NOT_FOUND.
-    if watch.current().key.instance == name.instance { Ok(watch) } else { Err(unknown()) }
+    let is_found = state.key.instance == name.instance && is_visible(gate, caller, &state);
+    if is_found { Ok(watch) } else { Err(unknown()) }
+}
+
+/// Whether `caller` may know of the operation. It names its action, its logs and its outputs, so a
+/// private one exists only for its owner and for administrators.
+pub(crate) fn is_visible(gate: &Gate, caller: &Caller, state: &OperationState) -> bool {
+    let scope = state.key.restrictions.scope.as_deref().unwrap_or_default();
+    !bbb_tracker::is_private(state)
+        || gate.shows_private(caller, &state.key.instance, (&state.description.identity, scope))
 }
 
 /// Streams an operation's current state and its changes until it ends. Dropping the stream tells

@@ -18,7 +18,9 @@ use bbb_reapi::{
         protobuf::Empty,
     },
 };
-use bbb_scheduler::{Dispatch, OperationFilter, OperationId, Page, StageKind, Watch};
+use bbb_scheduler::{
+    Dispatch, OperationFilter, OperationId, OperationState, Page, StageKind, Watch,
+};
 use prost::Message as _;
 use tokio::time;
 use tonic::{Request, Response, Status};
@@ -26,7 +28,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     caller,
     execution::{
-        find,
+        find, is_visible,
         message::{self, parse_parent},
     },
     methods::END_OPERATIONS,
@@ -99,13 +101,11 @@ impl Operations {
             .authorize(caller, &instance, Rights::READ)
             .map_err(|error| error.into_status())?;
         let filter = OperationFilter { instance: Some(instance), stage };
-        let listing =
-            self.dispatch.list(filter, page).await.map_err(|error| error.into_status())?;
+        let (operations, mut next) = self.visible_page(caller, filter, page).await?;
         let mut response = ListOperationsResponse::default();
         let mut bytes = 0;
-        let mut next = listing.next;
         let mut last = None;
-        for state in &listing.operations {
+        for state in &operations {
             let operation = message::operation(state);
             bytes += operation.encoded_len();
             if bytes > MAX_PAGE_BYTES && last.is_some() {
@@ -117,6 +117,34 @@ impl Operations {
         }
         response.next_page_token = next.map(|id| id.to_string()).unwrap_or_default();
         Ok(response)
+    }
+
+    /// A page of the operations that `caller` may know, and where the next page begins. The names of
+    /// an operation's logs follow from its id, so neither the token nor the length of a page depends
+    /// on a hidden one.
+    async fn visible_page(
+        &self,
+        caller: &Caller,
+        filter: OperationFilter,
+        Page { mut after, size }: Page,
+    ) -> Result<(Vec<Arc<OperationState>>, Option<OperationId>), Status> {
+        let mut visible = Vec::new();
+        loop {
+            let listing =
+                self.dispatch.list(filter.clone(), Page { after, size: size.max(DEFAULT_PAGE) });
+            let listing = listing.await.map_err(|error| error.into_status())?;
+            let all = listing.operations.into_iter();
+            visible.extend(all.filter(|state| is_visible(&self.gate, caller, state)));
+            after = listing.next;
+            if visible.len() > size {
+                visible.truncate(size);
+                let next = visible.last().map(|state| state.id);
+                return Ok((visible, next));
+            }
+            if after.is_none() {
+                return Ok((visible, None));
+            }
+        }
     }
 }
 

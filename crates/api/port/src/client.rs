@@ -34,6 +34,7 @@ pub fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
         certificate_fingerprint: certificate.map(|it| it.fingerprint),
         trace_parent: trace_parent.and_then(TraceParent::parse),
         connection: extensions.get().cloned(),
+        has_secrets: headers.contains_key(bbb_telemetry::HAS_SECRETS_HEADER),
     }
 }
 

@@ -105,6 +105,13 @@ impl Visitor {
         self.gate.stores(&self.caller, instance)
     }
 
+    /// Whether the visitor is the identity `owner`, given with its scope, or an administrator.
+    pub(crate) fn sees_private(&self, instance: &str, owner: (&str, &str)) -> bool {
+        instance
+            .parse()
+            .is_ok_and(|instance| self.gate.shows_private(&self.caller, &instance, owner))
+    }
+
     /// The token of a share link that is valid until `expires`, in Unix seconds. `None` if the
     /// pages need no sign-in.
     pub(crate) fn share_link_token(&self, build: &str, expires: u64) -> Option<String> {

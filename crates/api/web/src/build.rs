@@ -11,6 +11,7 @@ mod attachment;
 mod attempts;
 mod bazel_errors;
 mod cache;
+mod call;
 mod candidates;
 mod compare;
 mod counts;

@@ -70,6 +70,7 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
         in_ci: url.get("role").map(is_ci).transpose()?,
         group: text("group"),
         tool: text("tool"),
+        without_calls: false,
         text: text("q"),
         id_prefix: text("id"),
         status: url.get("status").map(status).transpose()?,

@@ -7,7 +7,7 @@ pub(super) mod derived;
 mod inherited;
 pub(super) mod service;
 
-use std::{fs, io::Write as _, os::unix::fs::symlink, path::Path};
+use std::{collections::BTreeSet, fs, io::Write as _, os::unix::fs::symlink, path::Path};
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -30,6 +30,19 @@ pub(super) const THIS_MACHINE: &str = "this-machine.env";
 pub(super) const SETTINGS_HEADER: &str =
     "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n";
 pub(super) const ADMIN_FILE: &str = "admin.env";
+
+/// The files with secrets that `init`, `init --renew` or `deploy` may write into the folder.
+const SECRET_FILES: [&str; 9] = [
+    SETTINGS,
+    OTHER_MACHINES,
+    THIS_MACHINE,
+    ADMIN_FILE,
+    "bazelrc",
+    METRICS_TOKEN,
+    certificates::CA_KEY,
+    certificates::KEY,
+    derived::HAPROXY_KEYS,
+];
 
 /// The flags that name a file for the node to read.
 pub(crate) const FILE_FLAGS: [&str; 6] =
@@ -182,9 +195,38 @@ pub(super) fn write_all(
 ) -> anyhow::Result<()> {
     refuse_existing(dir, files.iter().map(|(name, _)| name.as_ref()))?;
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    hide_from_git(dir, files.iter().map(|(name, _)| name.as_ref()))?;
     files
         .iter()
         .try_for_each(|(name, bytes)| replace_private(&dir.join(name.as_ref()), bytes.as_ref()))
+}
+
+/// Makes git ignore `dir`. If it has other files, as a checkout does, git ignores only those of
+/// `init` and `deploy`, and the `further` ones.
+pub(super) fn hide_from_git<'a>(
+    dir: &Path,
+    further: impl IntoIterator<Item = &'a str>,
+) -> anyhow::Result<()> {
+    let path = dir.join(".gitignore");
+    let append = || {
+        let old = if path.exists() { fs::read(&path)? } else { Vec::new() };
+        let old = String::from_utf8_lossy(&old);
+        let mut patterns = BTreeSet::new();
+        if dir.ends_with(bbb_client::CLUSTER_FOLDER) || fs::read_dir(dir)?.next().is_none() {
+            patterns.insert("*".to_owned());
+        } else {
+            patterns.extend(SECRET_FILES.into_iter().chain(further).map(|name| format!("/{name}")));
+        }
+        patterns.retain(|new| !old.lines().any(|line| line == new || line == "*"));
+        if patterns.is_empty() {
+            return Ok(());
+        }
+        let start = if old.is_empty() { "" } else { "\n" };
+        let lines = Vec::from_iter(patterns).join("\n");
+        let mut file = fs::OpenOptions::new().create(true).append(true).open(&path)?;
+        writeln!(file, "{start}# These files have the secrets of a cluster.\n{lines}")
+    };
+    append().with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn refuse_existing<'a>(dir: &Path, names: impl Iterator<Item = &'a str>) -> anyhow::Result<()> {
@@ -385,6 +427,29 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
+
+    #[test]
+    fn git_ignores_a_folder_of_its_own_and_only_the_secrets_in_another() {
+        let checkout = tempfile::tempdir().unwrap();
+        let git = |words: &[&str]| {
+            let output =
+                std::process::Command::new("git").args(words).current_dir(&checkout).output();
+            String::from_utf8(output.unwrap().stdout).unwrap()
+        };
+        git(&["init"]);
+        let root = checkout.path();
+        fs::write(root.join(".gitignore"), "/mine").unwrap();
+        for dir in [root, &root.join("staging")] {
+            write_all(dir, &[(ADMIN_FILE, "secret"), ("secret_key_file", "secret")]).unwrap();
+            fs::write(dir.join("notes"), "").unwrap();
+            fs::write(dir.join("mine"), "").unwrap();
+        }
+        let older = root.join(bbb_client::CLUSTER_FOLDER);
+        fs::create_dir(&older).unwrap();
+        fs::write(older.join(SETTINGS), "secret").unwrap();
+        hide_from_git(&older, []).unwrap();
+        assert_eq!(git(&["ls-files", "--others", "--exclude-standard"]), ".gitignore\nnotes\n");
+    }
 
     #[test]
     fn knows_every_flag_that_names_a_file() {

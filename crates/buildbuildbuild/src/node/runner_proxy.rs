@@ -1,5 +1,9 @@
 //! Passes the gRPC calls of a command in a runner to the cluster, with the token of its call. The
 //! token never enters the sandbox, so no daemon and no file can keep it.
+//!
+//! Only the worker knows the secrets of a call, so `masking` removes them from build events here.
+
+mod masking;
 
 use std::sync::Arc;
 
@@ -13,6 +17,8 @@ use bbb_build_events::proto::OrderedEvent;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER};
+use bbb_sync::Budget;
+use bbb_telemetry::HAS_SECRETS_HEADER;
 use bbb_worker::{ClusterProxy, OnBuild};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -28,6 +34,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use tower::ServiceExt as _;
+
+use self::masking::EventMasker;
 
 /// The buffer of a connection within the process, in each direction.
 const LOCAL_BUFFER_BYTES: usize = 256 << 10;
@@ -55,6 +63,8 @@ pub(super) struct RunnerProxy {
     connect: Box<Connect>,
     /// For the questions about callers.
     own_channel: Channel,
+    /// For the files that are being masked.
+    memory: Budget,
     tasks: TaskGroup,
 }
 
@@ -68,7 +78,8 @@ impl RunnerProxy {
         tasks: &TaskGroup,
     ) -> anyhow::Result<Arc<Self>> {
         let own_channel = connect()?;
-        Ok(Arc::new(Self { connect: Box::new(connect), own_channel, tasks: tasks.clone() }))
+        let memory = Budget::new(masking::MEMORY_BYTES);
+        Ok(Arc::new(Self { connect: Box::new(connect), own_channel, memory, tasks: tasks.clone() }))
     }
 
     /// A proxy to this node's own port, which must serve the returned connections.
@@ -92,19 +103,34 @@ impl RunnerProxy {
 
 #[dyn_async]
 impl ClusterProxy for RunnerProxy {
-    async fn serve(&self, connection: TcpStream, token: &str, on_build: OnBuild) {
+    async fn serve(
+        &self,
+        connection: TcpStream,
+        token: &str,
+        secrets: &[String],
+        on_build: OnBuild,
+    ) {
         let (Ok(channel), Some(credential)) = ((self.connect)(), bearer(token)) else { return };
         // Without it, small responses would only be late.
         let _ = connection.set_nodelay(true);
+        let masker = EventMasker::new(secrets, &channel, &credential, &self.memory);
         let forward = service_fn(move |mut request: Request<Incoming>| {
             let headers = request.headers_mut();
             for name in OTHER_CREDENTIALS {
                 headers.remove(name);
             }
             headers.insert(AUTHORIZATION, credential.clone());
+            if masker.is_some() {
+                headers.insert(HAS_SECRETS_HEADER, HeaderValue::from_static("true"));
+            }
+            let method = request.uri().path().strip_prefix(BUILD_EVENT_SERVICE);
+            let masker = masker.clone().filter(|_| method == Some("PublishBuildToolEventStream"));
             let (channel, on_build) = (channel.clone(), Arc::clone(&on_build));
             async move {
-                let (request, build) = find_build(request).await?;
+                let (mut request, build) = find_build(request).await?;
+                if let Some(masker) = masker {
+                    request = request.map(|body| masker.mask_stream(body));
+                }
                 build.map(&*on_build);
                 let unreachable = |error| -> Response<Body> {
                     let why = bbb_sync::with_causes(&error);

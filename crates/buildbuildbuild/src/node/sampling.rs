@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bbb_bucket::{Bucket, BucketStats};
+use bbb_digest::Digest;
 use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
 use bbb_node_rpc::PeerTier;
@@ -144,9 +145,11 @@ impl Sampler {
                 ..TransferRow::default()
             });
         }
+        // The blob may be a file of a call, and may still be in the bucket.
+        let start_of_hash = |digest: Digest| bbb_rows::short_hash(digest.hex().as_str()).to_owned();
         for eviction in self.disk.take_evictions() {
             self.recorder.record(EvictionRow {
-                digest: eviction.digest.map(|digest| digest.hex().to_string()).unwrap_or_default(),
+                digest: eviction.digest.map(start_of_hash).unwrap_or_default(),
                 kind: if eviction.is_result { EntryKind::Result } else { EntryKind::Blob },
                 tier: Tier::Disk,
                 reason: EvictionReason::Space,

@@ -171,6 +171,7 @@ impl ServiceDependencies<'_> {
             .with_service(
                 Execution::new(gate.clone(), Arc::clone(&dispatch), execution)
                     .with_tracker(self.tracker.clone())
+                    .with_builds(self.build_events.ingest.clone())
                     .with_reuse(reuse)
                     .with_cache_state(Arc::clone(self.distrust) as _)
                     .into_server(),

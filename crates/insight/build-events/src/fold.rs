@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub(crate) use self::entries::{Entries, Entry, OutputSize};
 use self::{convert::millis, memory_limit::MemoryLimit, targets::Targets};
 use crate::{
-    chunk,
+    call, chunk,
     model::{Build, BuildOption, Configuration, Outcome},
     origin,
     proto::{self, Chunk, StoredEvent, event::Payload, event_id::Kind},
@@ -194,6 +194,7 @@ fn start(build: &mut Build, started: proto::Started) {
     if start_ms > 0 {
         build.start_ms = start_ms;
     }
+    build.is_call = started.is_call;
     build.version = started.version;
     build.command = started.command;
     build.workspace = started.workspace;
@@ -203,11 +204,13 @@ fn finish(build: &mut Build, finished: proto::Finished) {
     let exit = finished.exit_code.unwrap_or_default();
     build.outcome = match exit.code {
         0 => Outcome::Passed,
-        INTERRUPTED => Outcome::Cancelled,
+        INTERRUPTED if !build.is_call => Outcome::Cancelled,
+        _ if build.is_call && exit.name == call::INTERRUPTED_NAME => Outcome::Cancelled,
         _ => Outcome::Failed,
     };
     build.exit_code = Some(exit.code);
     build.exit_name = exit.name;
+    build.call_output = convert::files(finished.call_output);
     build.failure = finished.failure.unwrap_or_default().message;
     let finish_ms = millis(finished.finish, finished.finish_ms);
     build.finish_ms = Some(if finish_ms > 0 { finish_ms } else { build.updated_ms });

@@ -9,10 +9,13 @@
 //! 3. [`BuildMaintenance`] records the rows of ended builds, renews the blobs they name and deletes
 //!    old ones.
 //!
+//! A call of the subcommand `run` is a build too, whose events the node writes: see [`CallStart`].
+//!
 //! [`Profile`], [`TestReport`] and [`FirstError`] read files that a build names. This crate does
 //! not know gRPC or where blobs are stored.
 
 mod builds;
+mod call;
 mod chunk;
 mod error;
 mod filter;
@@ -28,6 +31,7 @@ mod profile;
 #[doc(hidden)]
 pub mod proto;
 mod redact;
+pub mod relay;
 pub mod script;
 mod sender;
 mod store;
@@ -37,6 +41,7 @@ mod tests;
 
 pub use bbb_rows::spelling::repair_encoding;
 pub use builds::Builds;
+pub use call::{CallEnd, CallStart, RecordedCall};
 pub use error::Error;
 pub use first_error::FirstError;
 pub use forge::CommitLink;

@@ -41,6 +41,9 @@ pub fn takes_arguments(command: &str) -> bool {
 pub struct Build {
     /// The invocation id.
     pub id: String,
+    /// Whether it is a call of the subcommand `run`. Its `command` and `patterns` are then a program
+    /// and its arguments.
+    pub is_call: bool,
     /// Bazel's `--build_request_id`.
     pub build_id: String,
     /// `--remote_instance_name`, or else `--bes_instance_name`.
@@ -110,6 +113,10 @@ pub struct Build {
     /// For [`Self::target_counts`] and [`Self::test_counts`].
     #[serde(skip)]
     pub totals: Totals,
+    /// The stdout and stderr of a call. Only its caller and administrators may see them, so they
+    /// are not among [`Self::all_files`].
+    #[serde(skip)]
+    pub call_output: Vec<File>,
     /// The console output.
     #[serde(skip)]
     pub log: Log,
@@ -119,6 +126,11 @@ pub struct Build {
 }
 
 impl Build {
+    /// The name of the client.
+    pub fn tool(&self) -> &'static str {
+        if self.is_call { bbb_rows::CALL_TOOL } else { "bazel" }
+    }
+
     /// The time from the start to the finish, or else to the latest event.
     pub fn duration_ms(&self) -> u64 {
         self.finish_ms.unwrap_or(self.updated_ms).saturating_sub(self.start_ms)

@@ -347,8 +347,14 @@ async fn related_builds(
     let mut related = HashMap::new();
     for (user, branch) in origins.into_iter().filter(|scope| *scope != (None, None)) {
         let repo = non_empty(&build.repo);
-        let filter =
-            BuildFilter { user, branch, repo, until: Some(until), ..BuildFilter::default() };
+        let filter = BuildFilter {
+            user,
+            branch,
+            repo,
+            until: Some(until),
+            without_calls: true,
+            ..BuildFilter::default()
+        };
         for other in index.builds(&filter, None, MAX_BUILDS).await?.builds {
             // Without a repository, the filter matches the builds of all projects.
             if build.repo.is_empty() && other.row.is_outside_of(&build.workspace_folder) {

@@ -112,7 +112,9 @@ pub(crate) fn split(text: &str) -> impl Iterator<Item = &str> {
 
 /// Unknown columns are skipped.
 pub(crate) fn parse(line: &str) -> Result<AnyRow> {
-    serde_json::from_str(line).map_err(Error::damaged)
+    let mut row: AnyRow = serde_json::from_str(line).map_err(Error::damaged)?;
+    row.hide_private_digests();
+    Ok(row)
 }
 
 /// The parts of `content` that can have rows of these invocations.

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, HashSet};
 
 use bbb_row_archive::{LookupKey, invocation_of};
-use bbb_rows::{BuildStatus, RowTable, Timestamp, spelling};
+use bbb_rows::{BuildStatus, CALL_TOOL, RowTable, Timestamp, spelling};
 use rusqlite::{Connection, params_from_iter, types::Value};
 use serde::Serialize;
 
@@ -47,6 +47,8 @@ pub struct BuildFilter {
     pub group: Option<String>,
     /// The name of the client.
     pub tool: Option<String>,
+    /// Whether to leave out the calls of `run`.
+    pub without_calls: bool,
     /// The start of the invocation id. Of several attempts with one id, the latest matches.
     pub id_prefix: Option<String>,
     /// A part of the user, host, repository, branch, commit, command, pattern or tool.
@@ -231,6 +233,9 @@ impl WhereClause {
         }
         if let Some(status) = filter.status {
             conditions.add("status = ?", status.to_string());
+        }
+        if filter.without_calls {
+            conditions.add("tool IS NOT ?", CALL_TOOL.to_owned());
         }
         if let Some(in_ci) = filter.in_ci {
             conditions.add("(role = 'CI' COLLATE NOCASE) = ?", in_ci);

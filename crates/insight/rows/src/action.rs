@@ -38,7 +38,8 @@ table! {
         shape: u64,
         /// The digest function in lower case, such as `sha256`.
         digest_function: String,
-        /// The digest of the action, as `hash/size`.
+        /// The digest of the action, as `hash/size`. For a private action, only the first 16 digits
+        /// are real, and the size is 1.
         action: String,
         /// How the request was answered.
         outcome: Outcome,

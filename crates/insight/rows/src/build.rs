@@ -12,9 +12,10 @@ table! {
         ts,
         /// The id of the invocation.
         invocation: String,
-        /// The id that the client gives to related invocations.
+        /// The id that the client gives to related invocations. For a call of `run` and the builds
+        /// of its command, it is the id of the call.
         build_id: String,
-        /// The CI job that the invocation belongs to (`BUILD_URL`).
+        /// The CI job that the invocation belongs to (`BUILD_URL`), or the job of a call.
         build_group: String,
         /// Who ran it.
         user_name: String,
@@ -28,13 +29,13 @@ table! {
         commit_sha: String,
         /// The role from the build metadata, such as `CI`.
         role: String,
-        /// The name of the client.
+        /// The name of the client; `run` for a call.
         tool: String,
         /// The version of the client.
         tool_version: String,
-        /// The command, such as `build` or `test`.
+        /// The command, such as `build` or `test`, or the program of a call.
         command: String,
-        /// The target patterns, separated by spaces.
+        /// The target patterns or the arguments of a call, separated by spaces.
         pattern: String,
         /// The options after redaction, one on each line.
         flags: String,

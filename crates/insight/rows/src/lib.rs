@@ -21,6 +21,7 @@ mod discarded_run;
 mod instance_set;
 mod miss;
 mod node;
+mod private;
 mod recheck;
 mod recorder;
 mod run_id;
@@ -40,7 +41,12 @@ pub use discarded_run::{DiscardedRunRow, RunState};
 pub use instance_set::InstanceSet;
 pub use miss::{Baseline, Cause, CauseKind, Change, MissRow};
 pub use node::{EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Tier, TransferRow};
+pub use private::{CALL_TOOL, is_stand_in, short_hash, stand_in, with_short_hashes};
 pub use recheck::{RecheckRow, Verdict};
 pub use recorder::{Recorder, RowReceiver};
 pub use run_id::{InvocationAttemptId, MAX_INVOCATION_ATTEMPTS, build_id_in};
 pub use tool_cache::ToolCacheRow;
+
+/// The header of `Execute` in which `run` says where a call comes from: form-encoded pairs with the
+/// keys of Bazel's `--build_metadata`, such as `BRANCH_NAME`.
+pub const CALL_ORIGIN_HEADER: &str = "x-bbb-origin";

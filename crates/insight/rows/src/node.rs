@@ -45,7 +45,8 @@ table! {
     EvictionRow = "evictions" {
         /// When the removal was recorded.
         ts,
-        /// The hash of the blob or action; empty in a row that sums up entries.
+        /// The first 16 digits of the hash of the blob or action; empty in a row that sums up
+        /// entries.
         digest: String,
         /// What was removed.
         kind: EntryKind,

@@ -4,6 +4,9 @@
 
 use std::{fmt, net::IpAddr, sync::Arc};
 
+/// The header that sets [`Client::has_secrets`].
+pub const HAS_SECRETS_HEADER: &str = "x-bbb-has-secrets";
+
 /// The sender of a request. It is not stored in rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Client {
@@ -18,6 +21,9 @@ pub struct Client {
     /// The connection of a client that may be the build tool Please, whose requests have no
     /// invocation id and are grouped into builds by their connections.
     pub connection: Option<Connection>,
+    /// Whether it is a command of `run` that has secrets. Any of its actions may contain one, so
+    /// they are private.
+    pub has_secrets: bool,
 }
 
 /// Exists for as long as a client's connection is open.

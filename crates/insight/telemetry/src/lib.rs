@@ -13,7 +13,7 @@ mod spans;
 use std::time::Duration;
 
 use bbb_rows::{ActionRow, CANCELLED, Outcome};
-pub use client::{Client, Connection, OpenConnection, TraceParent};
+pub use client::{Client, Connection, HAS_SECRETS_HEADER, OpenConnection, TraceParent};
 pub use metrics::ActionMetrics;
 pub use otlp::{TraceExporter, TraceSettings};
 

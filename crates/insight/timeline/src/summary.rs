@@ -42,7 +42,7 @@ impl BuildSummary {
                 Outcome::Abandoned => BuildStatus::Disconnected,
             },
             exit_code: events.exit_code.map(i64::from),
-            tool: "bazel".to_owned(),
+            tool: events.tool().to_owned(),
             tool_version: events.version.clone(),
             command: events.command.clone(),
             pattern: events.patterns.join(" "),
@@ -93,6 +93,8 @@ impl BuildSummary {
         if self.command.is_empty() {
             return format!("{tool} {}", format::short(&self.id));
         }
+        // Without the dashes, a call could be taken for `bazel run`.
+        let tool = if tool == bbb_rows::CALL_TOOL { "run --" } else { tool };
         format::clip(format!("{tool} {} {}", self.command, self.pattern).trim_end(), 100)
     }
 

@@ -151,7 +151,7 @@ impl ActionRows {
         hashes: Option<ActionFieldHashes>,
         was_looked_up: bool,
     ) -> MissCause {
-        match self.history() {
+        match self.history().filter(|_| !row.is_private()) {
             Some(mut history) => history.cause(key, row, hashes, was_looked_up),
             None => MissReason::Unknown.into(),
         }
@@ -166,8 +166,9 @@ impl ActionRows {
         hashes: Option<ActionFieldHashes>,
         outputs: Vec<TreeEntry>,
     ) {
-        let conflict =
-            self.history().and_then(|mut history| history.remember(key, row, hashes, outputs));
+        // The history passes digests on to the rows of later actions, and to conflicts.
+        let history = self.history().filter(|_| !row.is_private());
+        let conflict = history.and_then(|mut history| history.remember(key, row, hashes, outputs));
         if let Some(conflict) = conflict {
             self.recorder.record(conflict);
         }
@@ -212,6 +213,9 @@ impl ActionRows {
         client: &Client,
         cause: MissCause,
     ) {
+        if row.is_private() {
+            row.make_private();
+        }
         self.telemetry.report(&row, client);
         self.mark_active(&row.invocation);
         row.miss_reason = cause.reason;
@@ -275,6 +279,9 @@ impl ActionRows {
 /// Fills in the columns that a result determines, and returns its outputs.
 fn fill(key: &ActionKey, row: &mut ActionRow, result: &ActionResult) -> Vec<TreeEntry> {
     let outputs = result::fill(row, key.action.function(), result);
+    if row.is_private() {
+        row.make_private();
+    }
     infer_target(&mut row.target, outputs.first().map(|output| output.name.as_str()));
     row.shape = shape(row, outputs.iter().map(|output| output.name.as_str()));
     outputs

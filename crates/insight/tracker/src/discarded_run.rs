@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bbb_build_events::Redaction;
 use bbb_digest::InstanceName;
-use bbb_rows::{ActionRow, DiscardedRunRow, Timestamp};
+use bbb_rows::{ActionRow, DiscardedRunRow, Timestamp, with_short_hashes};
 use bbb_scheduler::{DiscardedExecution, ExecutionState};
 
 use crate::{live::log_names, request::bounded};
@@ -19,7 +19,13 @@ pub(crate) fn row(
 ) -> DiscardedRunRow {
     let DiscardedExecution { execution, at, reason } = discarded;
     let ts = Timestamp::from(*at);
-    let [stdout_log, stderr_log] = log_names(instance, &execution.worker, execution.attempt_id);
+    let mut reason = redaction.text(reason).unwrap_or_else(|| reason.to_string());
+    let [stdout_log, stderr_log] = if request.is_private() {
+        reason = with_short_hashes(&reason);
+        Default::default()
+    } else {
+        log_names(instance, &execution.worker, execution.attempt_id)
+    };
     DiscardedRunRow {
         ts,
         instance: request.instance.clone(),
@@ -36,7 +42,7 @@ pub(crate) fn row(
             ExecutionState::Passed => bbb_rows::RunState::Passed,
             ExecutionState::Failed => bbb_rows::RunState::Failed,
         },
-        reason: bounded(redaction.text(reason).as_ref().unwrap_or(reason)),
+        reason: bounded(&reason),
         total_us: ts.micros_since(execution.started.into()),
         stdout_log,
         stderr_log,

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bbb_build_events::Redaction;
+use bbb_build_events::{CallStart, Ingest, RecordedCall, Redaction, Redactor};
 use bbb_reapi::{Action, Command, status::Code};
 use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Reuse, Timestamp};
 use bbb_scheduler::{
@@ -68,6 +68,7 @@ pub struct AdmittedAction<'a> {
 pub struct PendingExecution {
     executions: Arc<Executions>,
     execution: Box<Execution>,
+    call: Option<Box<(Ingest, CallStart)>>,
 }
 
 /// A submitted execution. If this is dropped before the end, the tracker follows the operation by
@@ -134,12 +135,24 @@ struct Execution {
     overlapped_until_detached: ActionCounts,
     discarded_executions: Vec<DiscardedExecution>,
     reusable: Option<Box<(Submission, ReusableResult)>>,
+    /// The build that a call of `run` is.
+    call: Option<RecordedCall>,
 }
 
 impl PendingExecution {
+    /// Also lists the execution as a build, once it is submitted. Secrets are removed from the
+    /// words of the call's command, which has the variables of `command`.
+    pub fn record_as_call(&mut self, ingest: Ingest, mut call: CallStart, command: &Command) {
+        let variables = command.environment.iter().map(|(name, value)| (&**name, &**value));
+        let redactor = Redactor::with_environment(&self.executions.redaction, variables);
+        call.command = redactor.command(&call.command);
+        self.call = Some(Box::new((ingest, call)));
+    }
+
     /// Starts to follow the operation whose first state this is.
     pub fn submitted(self, state: &OperationState) -> TrackedExecution {
-        let Self { executions, mut execution } = self;
+        let Self { executions, mut execution, call } = self;
+        execution.call = call.map(|call| call.0.record_call(call.1));
         let id =
             RequestId { operation: state.id, invocation_hash: hash(&execution.row.invocation) };
         let mut unfinished = lock(&executions.unfinished);
@@ -217,7 +230,7 @@ impl Executions {
         row.shape = shape(&row, paths.into_iter());
         row.output.clone_from(&description.output);
         row.pool.clone_from(&description.pool);
-        row.source.clone_from(&description.source);
+        command.source_file().unwrap_or_default().clone_into(&mut row.source);
         row.timeout_us = action.timeout.map_or(0, |timeout| timeout.as_micros() as u64);
         row.not_reused = reusable.err().unwrap_or_default();
         row.input_files = inputs.files;
@@ -245,6 +258,7 @@ impl Executions {
             detached_at: None,
             overlapped_until_detached: ActionCounts::default(),
             discarded_executions: Vec::new(),
+            call: None,
             reusable: reusable.ok().map(|(submission, reusable)| {
                 // A recheck loads the action anew, so this copy needs neither secrets nor blobs.
                 let submission = Submission {
@@ -255,7 +269,11 @@ impl Executions {
                 Box::new((submission, reusable.clone()))
             }),
         };
-        PendingExecution { executions: Arc::clone(self), execution: Box::new(execution) }
+        PendingExecution {
+            executions: Arc::clone(self),
+            execution: Box::new(execution),
+            call: None,
+        }
     }
 
     /// Asks the scheduler about the next executions without a client.
@@ -357,6 +375,9 @@ impl Executions {
         ending: OperationOutcome,
     ) {
         execution.compare_with_reuse(&ending, &*self.observer);
+        if let Some(call) = execution.call.take() {
+            ending.end_call(call, execution.key.action.function());
+        }
         let mut overlapping = lock(&self.unfinished).remove(id, &execution);
         let Execution { key, mut row, client, hashes, mut cause, queue, phases, .. } = execution;
         for discarded in
@@ -398,7 +419,7 @@ impl Executions {
         // A result proves one attempt, even if no executing state was seen.
         row.attempts = row.attempts.max(outputs.is_some().into());
         row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
-        if let Some(outputs) = outputs.filter(|_| hashes.is_some()) {
+        if let Some(outputs) = outputs.filter(|_| hashes.is_some() && !row.is_private()) {
             if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
                 // A cache hit shows only the outputs that were written. Tests declare more than
                 // those, so an action that seems new is looked up again by its written outputs.

@@ -14,6 +14,9 @@ use serde::Serialize;
 use crate::request::{ActionRequest, bounded, digest_text};
 
 const MAX_POOL_BYTES: usize = 128;
+/// The `source` in the description of a private action. No path has this byte, and schedulers of
+/// all releases pass the field on.
+const PRIVATE_SOURCE: &str = "\0private";
 const PAGE_SIZE: usize = 1000;
 /// The most pages of each stage that are searched.
 const MAX_PAGES: usize = 20;
@@ -21,7 +24,8 @@ const MAX_PAGES: usize = 20;
 pub(crate) const LIVE: &[Option<StageKind>] =
     &[Some(StageKind::Executing), Some(StageKind::Queued)];
 
-/// An action that is queued or running.
+/// An action that is queued or running. A private one has a stand-in for its digest, and neither an
+/// operation nor logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LiveAction {
     /// The id of the operation.
@@ -92,6 +96,7 @@ pub struct LiveActions {
 /// The labels by which the scheduler and the web UI show an action.
 pub fn describe(request: &ActionRequest, action: &Action, command: &Command) -> Description {
     let metadata = &request.metadata;
+    let source = if request.is_private { Some(PRIVATE_SOURCE) } else { command.source_file() };
     Description {
         identity: request.identity.clone(),
         target: metadata.target.clone(),
@@ -100,8 +105,13 @@ pub fn describe(request: &ActionRequest, action: &Action, command: &Command) -> 
             command.outputs.iter().map(|output| &*output.declared).min().unwrap_or_default(),
         ),
         pool: pools(action.properties(command).iter()).next().unwrap_or_default().to_owned(),
-        source: command.source_file().unwrap_or_default().to_owned(),
+        source: source.unwrap_or_default().to_owned(),
     }
+}
+
+/// Whether the operation is a call of `run`, or an action of a command that has secrets.
+pub fn is_private(state: &OperationState) -> bool {
+    state.description.source == PRIVATE_SOURCE
 }
 
 /// The pools that platform properties name, without the default pool.
@@ -228,6 +238,13 @@ fn live_action(state: &OperationState) -> LiveAction {
     }
     if state.drains > 0 && !live.waiting.is_empty() {
         live.waiting.push_str("; it runs again because its worker was drained");
+    }
+    if is_private(state) {
+        live.action = bbb_rows::stand_in(&live.action);
+        // The names of its logs follow from the id of the operation.
+        for text in [&mut live.operation, &mut live.stdout, &mut live.stderr, &mut live.source] {
+            text.clear();
+        }
     }
     live
 }

@@ -19,6 +19,7 @@ pub struct ActionRequest {
     pub(crate) client: Client,
     pub(crate) arrived: Timestamp,
     pub(crate) identity: String,
+    pub(crate) is_private: bool,
 }
 
 impl ActionRequest {
@@ -41,6 +42,22 @@ impl ActionRequest {
         self
     }
 
+    /// The same request as a call of `run`, which is private. A call without an id of its own, as
+    /// from release 0.6.0, gets `new_id`, because calls never share a build.
+    #[must_use]
+    pub fn for_call(mut self, new_id: impl FnOnce() -> String) -> Self {
+        let id = &mut self.metadata.invocation;
+        if id.is_empty() || id.ends_with("-auto") {
+            *id = new_id();
+        }
+        Self { is_private: true, ..self }
+    }
+
+    /// Whether no row and no list may lead to the action's command, inputs and output.
+    pub fn is_private(&self) -> bool {
+        self.is_private
+    }
+
     /// What the client said about the request.
     pub fn metadata(&self) -> &RequestMetadata {
         &self.metadata
@@ -55,10 +72,10 @@ impl ActionRequest {
     /// The row of the request if it ends now.
     pub(crate) fn into_row(self, outcome: Outcome) -> (ActionKey, ActionRow, Client) {
         let is_unnamed_rule = self.is_of_repository_rule() && self.metadata.mnemonic.is_empty();
-        let Self { key, metadata, client, arrived, identity } = self;
+        let Self { key, metadata, client, arrived, identity, is_private } = self;
         let (tool, version) = metadata.tool.split_once(' ').unwrap_or((&metadata.tool, ""));
         let ts = Timestamp::now();
-        let row = ActionRow {
+        let mut row = ActionRow {
             ts,
             instance: key.instance.as_str().to_owned(),
             invocation: metadata.invocation,
@@ -76,6 +93,9 @@ impl ActionRequest {
             total_us: ts.micros_since(arrived),
             ..ActionRow::default()
         };
+        if is_private {
+            row.make_private();
+        }
         (key, row, client)
     }
 }

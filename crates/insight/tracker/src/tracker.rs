@@ -99,6 +99,7 @@ impl Tracker {
         ActionRequest {
             key: ActionKey::new(instance, action),
             metadata,
+            is_private: client.has_secrets,
             client,
             arrived: Timestamp::now(),
             identity: String::new(),
@@ -110,7 +111,8 @@ impl Tracker {
         let Some(recording) = &self.recording else { return };
         match result {
             Some(result) => {
-                if recording.rows.recorder.is_on() {
+                // The row of a recheck has the digests of the action and its outputs.
+                if recording.rows.recorder.is_on() && !request.is_private {
                     recording.observer.cache_hit(&request.key, &request.metadata, result);
                 }
                 recording.rows.hit(request, result, None);

@@ -162,9 +162,11 @@ pub(crate) fn scan(
 ) -> Result<()> {
     let cause_columns =
         if purpose == ScanPurpose::Causes { ", commit_sha, tool_version, flags" } else { "" };
+    // The time of a call includes that of the builds of its command, which must count once.
+    let without_calls = if purpose == ScanPurpose::Cost { "" } else { "AND tool IS NOT 'run'" };
     let mut select = db.prepare_cached(&format!(
         "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {cause_columns}
-         FROM builds WHERE ts >= ?1 AND ts < ?2 ORDER BY ts"
+         FROM builds WHERE ts >= ?1 AND ts < ?2 {without_calls} ORDER BY ts"
     ))?;
     // Usage is summed by day, so a build that ran across midnight has a part in the day before its
     // end.

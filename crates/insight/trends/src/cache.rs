@@ -225,7 +225,9 @@ fn evictions(db: &Connection, period: Period) -> Result<Vec<Evictions>> {
             bytes: sums.removed.sum,
             unread_blobs: sums.unread.count,
             unread_bytes: sums.unread.sum,
-            largest_unread: sums.largest_unread().cloned().collect(),
+            largest_unread: (sums.largest_unread())
+                .map(|(bytes, hash)| (*bytes, bbb_rows::short_hash(hash).to_owned()))
+                .collect(),
         });
     })?;
     tiers.sort_by(|a, b| a.tier.cmp(&b.tier));

@@ -79,9 +79,11 @@ pub(super) async fn execute(
     cas: &RemoteCas,
     action: Digest,
     secrets: &HeaderMap,
+    record: &super::CallRecord,
 ) -> anyhow::Result<Ended> {
     let mut interrupts = Interrupts::listen()?;
-    let (first, rest) = submit(cas, action, secrets).await?;
+    let (first, rest) = submit(cas, action, secrets, record.id()).await?;
+    record.accepted();
     let connection = cas.connection.with_policy(RetryPolicy::LOG_FOLLOWING);
     let name = first.name.clone();
     let mut updates = pin!(updates(&connection, &name, first, rest));
@@ -141,6 +143,7 @@ async fn submit(
     cas: &RemoteCas,
     action: Digest,
     secrets: &HeaderMap,
+    id: &str,
 ) -> anyhow::Result<(Operation, Streaming<Operation>)> {
     let mut connection = cas.connection.clone();
     connection.headers.extend(secrets.clone());
@@ -155,6 +158,7 @@ async fn submit(
     let tool_details = Some(reapi::ToolDetails { tool_name: "run".into(), ..Default::default() });
     let metadata = reapi::RequestMetadata {
         tool_details,
+        tool_invocation_id: id.to_owned(),
         action_mnemonic: "Run".into(),
         ..Default::default()
     };

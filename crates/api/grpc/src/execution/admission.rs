@@ -20,7 +20,7 @@ use http::HeaderMap;
 use tonic::Status;
 
 use super::{
-    Execution,
+    Execution, call_build,
     dependencies::ExpectedOutputs,
     loaded::{ActionLookup, LoadedAction, apply_routing_policy, load_action},
     message,
@@ -92,8 +92,11 @@ impl Execution {
                 return Ok(missing_inputs_outcome(instance, digest, &missing));
             }
         };
-        let tracked = tracked.for_command(&loaded.command);
+        let mut tracked = tracked.for_command(&loaded.command);
         let options = self.options(&loaded, &headers)?;
+        if options.call.is_some() {
+            tracked = tracked.for_call(|| uuid::Uuid::new_v4().to_string());
+        }
         let restrictions = self.restrictions(caller, &instance, &options)?;
         let key = ActionKey { instance, action: digest, restrictions };
         let submission = loaded.submission(key, &options, self.settings);
@@ -116,9 +119,22 @@ impl Execution {
         }
         let scope = caller.scope(&submission.key.instance);
         apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
-        let reusable = self.reusable(caller, &submission, &loaded, &options, &stores).await;
+        // The checks of reuse record digests.
+        let reusable = if tracked.is_private() && self.reuse.is_some() {
+            Err(NotReused::NotWanted)
+        } else {
+            self.reusable(caller, &submission, &loaded, &options, &stores).await
+        };
         let note = headers.secrets.unnamed_note(&options.secret_names, &loaded.command);
-        Ok(self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining, note).await)
+        let mut outcome =
+            self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining, note).await;
+        if let AdmissionOutcome::Admitted(submission, Some(pending), _) = &mut outcome
+            && let Some(builds) = self.builds.as_ref().filter(|_| options.call.is_some())
+        {
+            let call = call_build::start_of(caller, submission, &loaded.command, sent);
+            pending.record_as_call(builds.clone(), call, &loaded.command);
+        }
+        Ok(outcome)
     }
 
     /// Answers a valid cache miss with the `reusable` result if there is one and reuse is on.

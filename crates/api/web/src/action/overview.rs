@@ -162,6 +162,8 @@ fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offs
         @if let Some(action) = view.action {
             (section("Command", command(&action.command_line())))
             (section("Run it on your machine", command(&view.replay)))
+        } @else if bbb_rows::is_stand_in(&digest_text(&viewed.address.digest)) {
+            (empty("This action is private", "It is a call of run, or its call has secrets. So the cluster records no way to its command, inputs and output."))
         } @else {
             (empty("The command is not in the cache", "It was evicted, or the client did not upload it."))
         }

@@ -121,7 +121,8 @@ pub(super) async fn requested(request: &PageRequest, build: &Invocation) -> Resu
         let files = events.all_files().filter(|file| is_wanted(file));
         files.min_by_key(|file| file.name.rsplit('/').next() != Some(&name)).cloned()
     });
-    let file = match named.await? {
+    let of_call = build.call_output.iter().flatten().find(|file| has_hash(file)).cloned();
+    let file = match named.await?.or(of_call) {
         Some(file) => Some(file),
         None => build.actions(&request.site).await?.all.iter().flat_map(logs_of).find(has_hash),
     };

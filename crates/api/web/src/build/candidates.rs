@@ -34,6 +34,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     let filter = BuildFilter {
         repo: Some(this.origin.repo.clone()).filter(|repo| !repo.is_empty()),
         until: Some(Timestamp(this.start_ms.saturating_mul(1000))),
+        without_calls: true,
         ..BuildFilter::default()
     };
     let mut earlier = request.site.index.builds(&filter, None, MAX_EXAMINED_BUILDS).await?.builds;

@@ -42,7 +42,7 @@ const BUILD_FAILURE: i32 = 1;
 /// One failure, as a card shows it.
 #[derive(Default, Serialize)]
 pub(super) struct Failure {
-    /// `action`, `test` or `build`.
+    /// `action`, `test`, `build` or `call`.
     pub(super) kind: &'static str,
     pub(super) label: String,
     /// The reason, in one line.

@@ -158,7 +158,7 @@ fn heading(
                 " on " a href=(link.url) rel="noreferrer" title=(link.url) { (link.forge) }
             }
         })
-        .action(html! { @if !request.is_restricted() { a.button href=(build.url("vs")) { "Compare" } } })
+        .action(html! { @if !request.is_restricted() && !build.is_call() { a.button href=(build.url("vs")) { "Compare" } } })
         .action(request.share_button(build.id()))
         .tabs(tabs(build, tab))
         .body(html! { div.stack {
@@ -188,7 +188,7 @@ fn tabs(build: &Invocation, current: Tab) -> Tabs {
     ];
     let mut tabs = Tabs::new().tab("Overview", &urls::build(build.id()), current == Tab::Overview);
     for (tab, label, count, applies) in all {
-        if applies || tab == current {
+        if applies && !build.is_call() || tab == current {
             tabs = tabs.counted(label, count, &build.url(&label.to_lowercase()), tab == current);
         }
     }

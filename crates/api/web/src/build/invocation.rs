@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbb_build_events::{Build, CommitLink, Outcome};
+use bbb_build_events::{Build, CommitLink, File, Outcome};
 use bbb_html::Url;
 use bbb_misses::Misses;
 use bbb_reapi::REQUEST_METADATA_HEADER;
@@ -48,6 +48,9 @@ pub(super) struct Invocation {
     /// visitor must not see.
     #[serde(skip)]
     pub(super) attempts: Vec<InvocationAttempt>,
+    /// The stdout and stderr of a call, if the visitor may see them.
+    #[serde(skip)]
+    pub(super) call_output: Option<Vec<File>>,
     /// The id under which the row index has its rows; empty while the row index does not know the
     /// build.
     #[serde(skip)]
@@ -70,8 +73,19 @@ impl Invocation {
     /// `None` if any part of the build is in another instance: clients choose invocation ids, so
     /// one id can have events and actions in several.
     pub(super) async fn load_for(request: &PageRequest) -> Result<Option<Self>> {
+        Self::load_visible(request, request.param("id")).await
+    }
+
+    /// Like [`Self::load_for`], for any build.
+    pub(super) async fn load_visible(request: &PageRequest, id: &str) -> Result<Option<Self>> {
         let site = &request.site;
-        let found = Self::load(site, request.param("id")).await?;
+        let mut found = Self::load(site, id).await?;
+        if let Some(Self { events, call_output, .. }) = &mut found
+            && events.is_call
+            && request.visitor.sees_private(&events.instance, (&events.identity, &events.scope))
+        {
+            *call_output = Some(events.call_output.clone());
+        }
         let (Some(build), Some(visible)) = (&found, request.visitor.limited_to_instances()) else {
             return Ok(found);
         };
@@ -197,6 +211,7 @@ impl Invocation {
             warnings,
             commit_link,
             attempts,
+            call_output: None,
             indexed_id,
         }
     }
@@ -214,6 +229,7 @@ impl Invocation {
             live,
             warnings: Vec::new(),
             attempts: Vec::new(),
+            call_output: None,
         }
     }
 
@@ -229,6 +245,11 @@ impl Invocation {
     /// The address of the build's report in Markdown.
     pub(super) fn markdown_url(&self) -> Url {
         Url::new(&format!("{}.md", urls::build(self.id())))
+    }
+
+    /// Whether it is a call of the subcommand `run`.
+    pub(super) fn is_call(&self) -> bool {
+        self.summary.tool == bbb_rows::CALL_TOOL
     }
 
     pub(super) fn has_events(&self) -> bool {

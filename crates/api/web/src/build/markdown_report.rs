@@ -11,7 +11,8 @@ use super::failures::Failure;
 use super::invocation::Invocation;
 use super::next_steps::NextSteps;
 use super::overview::{self, BuildOverview};
-use super::{frame, labels};
+use super::{call, frame, labels};
+use crate::error::Result;
 use crate::headline::Headline;
 use crate::markdown::{self, Document, Links, code, code_block};
 use crate::request::{PageRequest, PageResult};
@@ -32,22 +33,75 @@ const LINE_CHARS: usize = 200;
 pub(super) async fn page(request: PageRequest) -> PageResult {
     let id = request.param("id");
     let build = Invocation::load_for(&request).await?.ok_or_else(|| frame::unknown(id))?;
-    let view = overview::view(&request, &build, MAX_FAILURES).await?;
     let links = Links { base: request.site.access.base_url(&request.host) };
-    let text = [
-        status_section(&build, &view, &links),
-        failures(&view.failures.items, &links, request.is_restricted()),
-        headlines(&view.headlines, &links, request.is_restricted()),
-        next_steps(&build, &view, &links),
-    ];
-    let status = if is_final(&build) { StatusCode::OK } else { StatusCode::ACCEPTED };
+    let (text, is_final) = if build.is_call() {
+        of_call(&request, &build, &links).await?
+    } else {
+        let view = overview::view(&request, &build, MAX_FAILURES).await?;
+        let status = status_section(&build, &view.counts(&build), &links).finish();
+        (status + &details(&request, &build, &view, &links), is_final(&build))
+    };
+    let status = if is_final { StatusCode::OK } else { StatusCode::ACCEPTED };
     // Some browsers would offer Markdown as a download, so browsers get it as plain text.
     let content_type = if request.wants_html() {
         "text/plain; charset=utf-8"
     } else {
         "text/markdown; charset=utf-8"
     };
-    Ok((status, [(CONTENT_TYPE, content_type)], text.concat()).into_response())
+    Ok((status, [(CONTENT_TYPE, content_type)], text).into_response())
+}
+
+/// The report of a call, and whether it is final. The verdict is that of the command. The details
+/// are those of the command's latest build that has failed, or else of its latest.
+async fn of_call(
+    request: &PageRequest,
+    call: &Invocation,
+    links: &Links,
+) -> Result<(String, bool)> {
+    // Asked first, because a build may be listed meanwhile.
+    let has_all_builds = call::has_all_builds(call);
+    let builds = call::builds(request, call).await?;
+    let failed = builds.iter().find(|build| build.summary.status == BuildStatus::Failed);
+    let shown = failed.or(builds.first());
+    let (mut counts, mut text) = (Vec::new(), String::new());
+    if let Some(build) = shown {
+        let view = overview::view(request, build, MAX_FAILURES).await?;
+        counts = view.counts(build);
+        if view.failures.total > 0 || call.summary.status != BuildStatus::Failed {
+            text = details(request, build, &view, links);
+        }
+    }
+    if text.is_empty() {
+        text =
+            failures(call::failure(request, call).await.as_slice(), links, request.is_restricted());
+    }
+    let mut status = status_section(call, &counts, links);
+    let item = |build: &Invocation| {
+        let link = links.to(code(&build.summary.title()), &urls::build(build.id()));
+        let end = build.summary.exit_code.map(|code| format!(" exited with {code}"));
+        format!("- {link}{}\n", end.unwrap_or_default())
+    };
+    // Appends the longest list that fits.
+    let list = |count| builds[..count].iter().rev().map(item).collect::<String>();
+    (1..=builds.len()).rev().find(|&count| status.push(&list(count)));
+    // The runner of a call that has ended is suspended, so a build that still runs sends no more.
+    let is_settled = |build: &Invocation| build.is_running() || is_final(build);
+    Ok((status.finish() + &text, has_all_builds && shown.is_none_or(is_settled)))
+}
+
+/// All that follows the status.
+fn details(
+    request: &PageRequest,
+    build: &Invocation,
+    view: &BuildOverview,
+    links: &Links,
+) -> String {
+    [
+        failures(&view.failures.items, links, request.is_restricted()),
+        headlines(&view.headlines, links, request.is_restricted()),
+        next_steps(build, view, links),
+    ]
+    .concat()
 }
 
 /// Whether the report is final: the build no longer changes, or its last event has arrived and the
@@ -56,7 +110,7 @@ fn is_final(build: &Invocation) -> bool {
     !build.live || build.events.complete && build.summary.action_count() >= build.reported_actions()
 }
 
-fn status_section(build: &Invocation, view: &BuildOverview, links: &Links) -> String {
+fn status_section(build: &Invocation, counts: &[String], links: &Links) -> Document {
     let summary = &build.summary;
     let origin = &summary.origin;
     let mut document = Document::new(STATUS_BYTES);
@@ -66,20 +120,21 @@ fn status_section(build: &Invocation, view: &BuildOverview, links: &Links) -> St
         code(&summary.title())
     ));
     let mut summary_parts = vec![format::millis(summary.duration_ms)];
-    summary_parts.extend(view.counts(build).iter().map(|count| markdown::words(count)));
+    summary_parts.extend(counts.iter().map(|count| markdown::words(count)));
     let sources = [&format::clip(&origin.branch, 80), format::short(&origin.commit)];
     summary_parts.extend(sources.into_iter().filter(|text| !text.is_empty()).map(code));
     summary_parts.push(links.to("Open the build", &urls::build(build.id())));
     document.push(&summary_parts.join(" · "));
     document.push(match summary.status {
         BuildStatus::Running => "The build has not ended. This is what has arrived so far.",
+        BuildStatus::Disconnected if build.is_call() => "The call's node stopped before its end.",
         BuildStatus::Disconnected => "The client stopped sending events before the result.",
         _ => "",
     });
     for warning in &build.warnings {
         document.push(&format!("Incomplete: {}", code(warning)));
     }
-    document.finish()
+    document
 }
 
 /// Each failure gets an equal share of the space.
@@ -88,7 +143,7 @@ fn failures(failures: &[Failure], links: &Links, is_restricted: bool) -> String 
     let of_failure = |failure: &Failure| {
         let mut document = Document::new(share);
         let name = if failure.label.is_empty() {
-            "The build failed".to_owned()
+            failure.general_title().to_owned()
         } else {
             code(&failure.label)
         };

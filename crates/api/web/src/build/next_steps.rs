@@ -102,6 +102,7 @@ async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBu
             status: Some(BuildStatus::Passed),
             since: time(this.start_ms - MAX_AGE_MS),
             until: time(this.start_ms),
+            without_calls: true,
             ..BuildFilter::default()
         };
         let found = request.site.index.builds(&filter, None, EXAMINED_BUILDS).await.ok()?.builds;

@@ -18,7 +18,7 @@ use super::invocation::{BuildSource, Invocation};
 use super::next_steps::NextSteps;
 use super::paging::Paged;
 use super::repeat::RepeatCommand;
-use super::{action_list, labels, log, progress, time_spent, why_ran};
+use super::{action_list, call, labels, log, progress, time_spent, why_ran};
 use crate::error::Result;
 use crate::excerpt::Excerpt;
 use crate::headline::{self, Headline};
@@ -47,6 +47,9 @@ pub(super) struct BuildOverview {
 }
 
 pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
+    if build.is_call() {
+        return call::page(request, build).await;
+    }
     let view = view(&request, &build, PAGE_FAILURES).await?;
     frame::respond(&request, &build, Tab::Overview, &view, |page| {
         page.live(build.live || why_ran::is_pending(&view.headlines))
@@ -199,11 +202,11 @@ fn figures(build: &Invocation, view: &BuildOverview) -> Figures {
         )
 }
 
-fn about(request: &PageRequest, build: &Invocation) -> KeyValues {
+pub(super) fn about(request: &PageRequest, build: &Invocation) -> KeyValues {
     let summary = &build.summary;
     let origin = &summary.origin;
     let link = |url: Url, text: &str| html! { @if !text.is_empty() { (request.link(&url, text)) } };
-    let exit = summary.exit_code.filter(|&code| code != 0);
+    let exit = summary.exit_code.filter(|&code| code != 0 || build.is_call());
     KeyValues::new()
         .row("Id", html! { code { (summary.id) } })
         .row("Client", format!("{} {}", summary.tool, summary.tool_version).trim())
@@ -213,7 +216,10 @@ fn about(request: &PageRequest, build: &Invocation) -> KeyValues {
         )
         .row("Repository", link(urls::build_list().with("repo", &origin.repo), &origin.repo))
         .row("Commit", html! { @if !origin.commit.is_empty() { code { (origin.commit) } } })
-        .row("Group", link(Url::new("/g").join(&origin.group), &origin.group))
+        .row(
+            if build.is_call() { "Job" } else { "Group" },
+            link(Url::new("/g").join(&origin.group), &origin.group),
+        )
         .row("Host", &origin.host)
         .row("Role", &origin.role)
         .row("Instance", &summary.instance)

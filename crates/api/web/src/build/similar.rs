@@ -32,6 +32,7 @@ pub(super) async fn headline(request: &PageRequest, build: &Invocation) -> Optio
         repo: Some(summary.origin.repo.clone()),
         status: Some(BuildStatus::Passed),
         since: Some(Timestamp(Timestamp::now().0 - LOOKBACK_US)),
+        without_calls: true,
         ..BuildFilter::default()
     };
     let found = timeout(live::MAX_WAIT, request.site.index.builds(&filter, None, MAX_READ));

@@ -15,7 +15,7 @@ use http::header::CONTENT_TYPE;
 
 use super::attachment::{self, UnreadableFile};
 use super::invocation::Invocation;
-use super::{frame, test_detail, test_list};
+use super::{call, frame, test_detail, test_list};
 use crate::error::{Error, Result};
 use crate::memo::blocking;
 use crate::request::{PageRequest, PageResult};
@@ -42,15 +42,20 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let build = Invocation::load_for(&request).await?.ok_or_else(|| frame::unknown(id))?;
     let label = request.url.get("label").map(full_label);
     let label = label.ok_or_else(|| Error::bad_request("Name a target with ?label=."))?;
-    let mut logs = of_tests(&request, &build, &label).await;
-    if logs.is_empty() {
-        logs = of_actions(&request, &build, &label).await?;
+    if build.is_call() && !build.is_running() && !call::has_all_builds(&build) {
+        // An earlier build of the call may have passed where one that is not listed yet has failed.
+        return Ok(
+            (StatusCode::ACCEPTED, "The builds of this call are not listed yet.").into_response()
+        );
     }
+    let is_running = build.is_running();
+    let builds = if build.is_call() { call::builds(&request, &build).await? } else { vec![build] };
+    let mut logs = of_latest(&request, &builds, &label).await?;
     if logs.is_empty() {
         let why = format!("No test or action of {label} has left output in this build.");
-        return Ok(
-            (if build.live { StatusCode::ACCEPTED } else { StatusCode::GONE }, why).into_response()
-        );
+        let may_come = is_running || builds.iter().any(|build| build.live);
+        let status = if may_come { StatusCode::ACCEPTED } else { StatusCode::GONE };
+        return Ok((status, why).into_response());
     }
     let has_titles = logs.len() > 1;
     let left_out = logs.split_off(logs.len().min(MAX_LOGS)).len();
@@ -67,6 +72,20 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     parts.extend((left_out > 0).then(|| text(format!("==> {left_out} more are left out <==\n"))));
     let body = Body::from_stream(stream::iter(parts).flatten());
     Ok(([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response())
+}
+
+/// The logs of the first of `builds` that has any for the target.
+async fn of_latest(request: &PageRequest, builds: &[Invocation], label: &str) -> Result<Vec<Log>> {
+    for build in builds {
+        let mut logs = of_tests(request, build, label).await;
+        if logs.is_empty() {
+            logs = of_actions(request, build, label).await?;
+        }
+        if !logs.is_empty() {
+            return Ok(logs);
+        }
+    }
+    Ok(Vec::new())
 }
 
 /// The logs of the failed attempts, or of all if none has failed.

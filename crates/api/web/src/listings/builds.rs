@@ -1,7 +1,7 @@
 //! The table of builds on the front page and on `/i`, and the JSON form of its entries.
 
 use bbb_html::{Column, Table, Url, format, status_icon};
-use bbb_rows::{BuildStatus, Timestamp};
+use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -18,6 +18,9 @@ pub(crate) struct BuildListEntry {
     tool: String,
     command: String,
     pattern: String,
+    exit_code: Option<i64>,
+    build_id: String,
+    group: String,
     user: String,
     identity: String,
     host: String,
@@ -48,6 +51,9 @@ impl From<bbb_row_index::Build> for BuildListEntry {
             tool: row.tool,
             command: row.command,
             pattern: row.pattern,
+            exit_code: row.exit_code,
+            build_id: row.build_id,
+            group: row.build_group,
             user: row.user_name,
             identity: row.identity,
             host: row.host,
@@ -81,6 +87,8 @@ impl BuildListEntry {
     fn title(&self) -> String {
         if self.command.is_empty() {
             format!("{} {}", first_non_empty([&self.tool, "Build"]), format::short(&self.id))
+        } else if self.tool == CALL_TOOL {
+            format::clip(&format!("{CALL_TOOL} -- {} {}", self.command, self.pattern), 90)
         } else {
             format::clip(&format!("{} {}", self.command, self.pattern), 90)
         }
@@ -112,6 +120,12 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
                 a.quiet href=(urls::build_list().with("commit", &build.commit)) { code.muted { (format::short(&build.commit)) } }
             }
         };
+        let hit_rate = if build.tool == CALL_TOOL {
+            html! { span.muted { (format::NONE) } }
+        } else {
+            let lookups = build.cache_hits + build.cache_misses;
+            quiet_link(&build.url.join("cache"), format::percent(build.cache_hits, lookups))
+        };
         table.row(&[
             &title,
             &html! {
@@ -121,10 +135,7 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
                 }
             },
             &branch,
-            &quiet_link(
-                &build.url.join("cache"),
-                format::percent(build.cache_hits, build.cache_hits + build.cache_misses),
-            ),
+            &hit_rate,
             &quiet_link(&build.url.join("timing"), format::millis(build.duration_ms)),
             &html! { span.muted { (format::ago(build.started_ms)) } },
         ]);

@@ -16,7 +16,7 @@ use crate::{
         ADMIN_FILE, FILE_FLAGS, OTHER_MACHINES, SETTINGS, THIS_MACHINE, Variable,
         certificates::{self, CA, CERTIFICATE, Renewal},
         derived::{MARK, METRICS_TOKEN, SCRIPT, Site, UNIT},
-        names_a_file, replace_private, service, variables,
+        hide_from_git, names_a_file, replace_private, service, variables,
     },
     flags::{self, CommandLine, Environment, Flags, ServiceNeeds, read_bytes, read_text},
 };
@@ -58,6 +58,8 @@ impl Folder {
             "another deploy is using {}",
             dir.display()
         );
+        // Release 0.6.0 has made folders without this. One that is read-only stays as it is.
+        let _read_only = hide_from_git(dir, []);
         let flags = read_flags(&settings_file)?;
         let sources = &flags.sources;
         let given = sources.flag_values.iter().filter(|setting| setting.name != "config");

@@ -22,7 +22,7 @@ use super::replace_private;
 use crate::flags::read_text;
 
 pub(crate) const CA: &str = "ca.pem";
-const CA_KEY: &str = "ca.key";
+pub(super) const CA_KEY: &str = "ca.key";
 pub(crate) const CERTIFICATE: &str = "server.pem";
 pub(crate) const KEY: &str = "server.key";
 
@@ -95,6 +95,7 @@ pub(super) fn renew(
         );
         vec![(CERTIFICATE, reissue(dir, names)?)]
     };
+    super::hide_from_git(dir, [])?;
     for (name, text) in files {
         replace_private(&dir.join(name), text.as_bytes())?;
     }

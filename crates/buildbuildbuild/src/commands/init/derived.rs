@@ -17,7 +17,7 @@ pub(crate) const METRICS_TOKEN: &str = "metrics.token";
 pub(crate) const MARK: &str =
     "# deploy rewrites this file. To keep your own changes, remove this line.";
 
-const HAPROXY_KEYS: &str = "haproxy.pem";
+pub(super) const HAPROXY_KEYS: &str = "haproxy.pem";
 
 const ALERTS: &str = include_str!("../../../../../monitoring/alerts.yml");
 const HAPROXY: &str = include_str!("../../../../../packaging/proxies/haproxy.cfg");

@@ -52,8 +52,14 @@ const CHECK_CALLERS_EVERY: Duration = Duration::from_secs(3);
 #[dyn_async]
 pub trait ClusterProxy: Send + Sync + 'static {
     /// Passes the requests on `connection` to the cluster, with `token` as their only credential.
-    /// Tells `on_build` the invocation ids that they name.
-    async fn serve(&self, connection: TcpStream, token: &str, on_build: OnBuild);
+    /// Tells `on_build` the invocation ids that they name, and masks `secrets` in build events.
+    async fn serve(
+        &self,
+        connection: TcpStream,
+        token: &str,
+        secrets: &[String],
+        on_build: OnBuild,
+    );
 
     /// Whether the cluster says that the caller behind `token` may no longer use `run`.
     async fn is_revoked(&self, token: &str) -> bool;

@@ -126,7 +126,7 @@ pub(super) fn add_logged_metrics(metrics: &mut Metrics, logs: &[File]) {
     }
 }
 
-fn files(files: Vec<proto::File>) -> Vec<File> {
+pub(super) fn files(files: Vec<proto::File>) -> Vec<File> {
     files.into_iter().map(file).collect()
 }
 

@@ -137,7 +137,8 @@ impl Finalizer {
             // invocation id.
             recorded.files.clear();
         }
-        let files = build.diagnostic_files().filter(|file| file.uri.starts_with("bytestream:"));
+        let files = build.diagnostic_files().chain(&build.call_output);
+        let files = files.filter(|file| file.uri.starts_with("bytestream:"));
         recorded.files.extend(files.map(|file| file.uri.clone()));
         // Fetched first, so that a failed read can be repeated. Only a very large build has more.
         let chunks = if closed && !before.closed { listing.chunks.clone() } else { Vec::new() };

@@ -73,7 +73,7 @@ fn invocation(build: &Build, ts: Timestamp) -> InvocationRow {
         branch: origin.branch,
         commit_sha: origin.commit,
         role: origin.role,
-        tool: "bazel".into(),
+        tool: build.tool().into(),
         tool_version: build.version.clone(),
         command: build.command.clone(),
         pattern: joined(&build.patterns, " "),

@@ -82,6 +82,7 @@ impl GroupLayout {
         for column in 0..self.table.columns().len() {
             self.visit(bytes, column, &selected, &mut |row, value| rows[row].set(column, value))?;
         }
+        rows.iter_mut().for_each(AnyRow::hide_private_digests);
         Ok(rows)
     }
 

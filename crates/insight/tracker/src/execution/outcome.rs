@@ -1,5 +1,7 @@
 //! Decodes the end of a scheduler operation into the status, message and result for its action row.
 
+use bbb_build_events::{CallEnd, RecordedCall};
+use bbb_digest::Function;
 use bbb_reapi::{proto::reapi::ExecuteResponse, status::Code};
 use bbb_scheduler::{End, Failure};
 use bbb_store::ActionResult;
@@ -38,6 +40,24 @@ impl OperationOutcome {
         };
         let message = if let End::Failed(why) = end { why.to_string() } else { String::new() };
         Self { message, ..Self::without_result(code as i32) }
+    }
+
+    /// Ends the build of a call, unless the outcome is not known.
+    pub(super) fn end_call(&self, call: RecordedCall, function: Function) {
+        let end = match &self.result {
+            _ if self.status == Code::Cancelled as i32 => CallEnd::Cancelled,
+            _ if self.status != Code::Ok as i32 => CallEnd::Failed,
+            Some(result) => CallEnd::Exited(result.exit_code),
+            None => return,
+        };
+        let streams = (self.result.iter())
+            .flat_map(|it| [("stdout", &it.stdout_digest), ("stderr", &it.stderr_digest)]);
+        let output = streams.filter_map(|(name, digest)| {
+            let digest = bbb_reapi::digest(function, digest.as_ref()?).ok()?;
+            (!digest.is_empty()).then_some((name, digest))
+        });
+        let message = if end == CallEnd::Exited(0) { "" } else { &self.message };
+        call.end(end, bbb_rows::with_short_hashes(message), &Vec::from_iter(output));
     }
 
     pub(super) fn cancelled() -> Self {

@@ -23,6 +23,11 @@ pub(in crate::build) fn draw(request: &PageRequest, failures: &Paged<Failure>) -
 }
 
 impl Failure {
+    /// The title of a failure that belongs to no target.
+    pub(in crate::build) fn general_title(&self) -> &'static str {
+        if self.kind == "call" { "The command failed" } else { "The build failed" }
+    }
+
     /// Whether a failed case has a message, which then takes the place of the test's log.
     pub(in crate::build) fn has_case_messages(&self) -> bool {
         self.cases.iter().any(|case| !case.text.is_empty())
@@ -30,7 +35,7 @@ impl Failure {
 }
 
 fn card(request: &PageRequest, failure: &Failure) -> Markup {
-    let title = if failure.label.is_empty() { "The build failed" } else { &failure.label };
+    let title = if failure.label.is_empty() { failure.general_title() } else { &failure.label };
     let output = html! { @for output in &failure.output { (output) } };
     html! { article.card.failure {
         header {

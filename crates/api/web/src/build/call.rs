@@ -1,0 +1,123 @@
+//! The overview of a call of the subcommand `run`: its command, its verdict, its output, and the
+//! builds that its command has started. Those have the call's id as their build id.
+
+use bbb_html::{Tone, banner, command, section};
+use bbb_row_index::BuildFilter;
+use bbb_rows::{BuildStatus, Timestamp};
+use maud::html;
+use serde::Serialize;
+
+use super::failures::{self, Failure};
+use super::frame::{self, Tab};
+use super::invocation::Invocation;
+use super::paging::{PageWindow, Paged};
+use super::{attachment, overview};
+use crate::action_failure::with_details;
+use crate::error::Result;
+use crate::excerpt::Excerpt;
+use crate::listings::{BuildListEntry, builds_table};
+use crate::request::{PageRequest, PageResult};
+use crate::secrets::Secrets;
+
+/// Of a command with more builds, the latest are shown.
+const MAX_BUILDS: usize = 50;
+const OUTPUT_LINES: usize = 25;
+/// A build that has just ended takes up to this long to be in every node's list.
+const LISTING_DELAY_MS: u64 = 3000;
+
+#[derive(Serialize)]
+struct CallView {
+    failures: Paged<Failure>,
+    /// The end of the output, unless `failures` has it.
+    output: Vec<Excerpt>,
+    /// The builds of the command, the latest first.
+    builds: Vec<BuildListEntry>,
+}
+
+pub(super) async fn page(request: PageRequest, call: Invocation) -> PageResult {
+    let failure = failure(&request, &call).await;
+    let view = CallView {
+        output: if failure.is_some() { Vec::new() } else { output(&request, &call).await },
+        failures: PageWindow::named(&request, "offset", 1)?.paginate(failure),
+        builds: listed_builds(&request, &call).await?.into_iter().map(Into::into).collect(),
+    };
+    let summary = &call.summary;
+    let body = html! {
+        (failures::draw(&request, &view.failures))
+        @if summary.status == BuildStatus::Disconnected {
+            (banner(Tone::Warn, "The end of this call was not recorded", "The node that had accepted it stopped."))
+        }
+        @if !view.builds.is_empty() { (section("Builds of this call", builds_table(&view.builds))) }
+        @for output in &view.output { (section(&output.name, output)) }
+        div.columns {
+            (section("About", overview::about(&request, &call)))
+            (section("Command", html! {
+                (command(format!("{} {}", summary.command, summary.pattern).trim_end()))
+                @if call.call_output.is_none() && call.has_events() {
+                    p.muted { "Only the caller and administrators see its output." }
+                }
+            }))
+        }
+    };
+    frame::respond(&request, &call, Tab::Overview, &view, |page| page.body(body))
+}
+
+/// Why the call has failed, with as much of its output as the visitor may see.
+pub(super) async fn failure(request: &PageRequest, call: &Invocation) -> Option<Failure> {
+    if call.summary.status != BuildStatus::Failed {
+        return None;
+    }
+    let start = match call.summary.exit_code {
+        Some(code) if call.events.exit_name.is_empty() => format!("The exit code is {code}"),
+        _ => "The cluster could not run the command to its end".to_owned(),
+    };
+    Some(Failure {
+        kind: "call",
+        message: with_details(start, &call.events.failure),
+        output: output(request, call).await,
+        ..Failure::default()
+    })
+}
+
+/// The builds that the command of `call` has started, the latest first. Empty for another build.
+pub(super) async fn builds(request: &PageRequest, call: &Invocation) -> Result<Vec<Invocation>> {
+    let mut builds = Vec::new();
+    for listed in listed_builds(request, call).await? {
+        builds.extend(Invocation::load_visible(request, &listed.row.invocation).await?);
+    }
+    Ok(builds)
+}
+
+/// Whether the call has ended so long ago that [`builds`] finds all.
+pub(super) fn has_all_builds(call: &Invocation) -> bool {
+    let since_end_ms = (Timestamp::now().0 / 1000).abs_diff(call.summary.end_ms());
+    !call.is_running() && since_end_ms >= LISTING_DELAY_MS
+}
+
+async fn listed_builds(
+    request: &PageRequest,
+    call: &Invocation,
+) -> Result<Vec<bbb_row_index::Build>> {
+    if !call.is_call() {
+        return Ok(Vec::new());
+    }
+    let group = Some(call.id().to_owned());
+    let filter = BuildFilter { group, without_calls: true, ..BuildFilter::default() };
+    let mut builds = request.index().builds(&filter, None, MAX_BUILDS).await?.builds;
+    // Anybody can name a build id.
+    builds.retain(|build| build.row.identity == call.summary.identity);
+    Ok(builds)
+}
+
+/// Output with a recognized error comes first.
+async fn output(request: &PageRequest, call: &Invocation) -> Vec<Excerpt> {
+    let secrets = Secrets::of(&request.site);
+    let failed = call.summary.status == BuildStatus::Failed;
+    let mut excerpts = Vec::new();
+    for file in call.call_output.iter().flatten() {
+        excerpts
+            .push(attachment::excerpt(request, call, file, &secrets, failed, OUTPUT_LINES).await);
+    }
+    excerpts.sort_by_key(|excerpt| excerpt.first_error.is_none());
+    excerpts
+}

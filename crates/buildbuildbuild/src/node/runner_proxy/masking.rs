@@ -1,0 +1,250 @@
+//! Masks the secrets of a call in the build events of its command, before they leave the worker.
+//!
+//! Events also name blobs, such as `test.log`. A build tool may fetch those, so they never change.
+//! Instead the event gets the name of a masked copy, which is what pages then show.
+
+use std::{
+    io::{self, Read as _},
+    sync::{Arc, Mutex},
+};
+
+use anyhow::Context as _;
+use axum::{
+    body::Body as WholeBody,
+    http::{HeaderMap, HeaderValue, header::AUTHORIZATION},
+};
+use bbb_build_events::{
+    File,
+    relay::{self, RelayedEvent},
+};
+use bbb_digest::{Digest, Function, InstanceName};
+use bbb_reapi::{
+    BlobResource, Compressor,
+    proto::bytestream::{ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient},
+};
+use bbb_sandbox::{MaskExtent, mask_report};
+use bbb_sync::{Budget, lock, spawn_blocking};
+use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
+use futures::{FutureExt as _, StreamExt as _, stream};
+use tonic::{body::Body, metadata::MetadataMap, transport::Channel};
+
+/// A larger file is not searched, and its event no longer names it.
+const MAX_FILE_BYTES: u64 = 32 << 20;
+
+/// For the files of all streams of a worker.
+pub(super) const MEMORY_BYTES: u64 = 2 * MAX_FILE_BYTES;
+
+/// Preparing the search for the secrets takes longer than searching an event, so the events that
+/// have arrived are searched together.
+const MAX_BATCH_EVENTS: usize = 256;
+
+const CONCURRENT_FILES: usize = 16;
+const WRITE_PIECE_BYTES: usize = 512 << 10;
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+
+/// Stands between the texts of a batch. No UTF-8 text has this byte, so no secret has it either.
+const SEPARATOR: u8 = 0xff;
+
+/// Masks the event streams of one connection.
+#[derive(Clone)]
+pub(super) struct EventMasker {
+    secrets: Arc<[String]>,
+    channel: Channel,
+    credential: HeaderValue,
+    memory: Budget,
+}
+
+impl EventMasker {
+    /// `None` if there is nothing to mask.
+    pub(super) fn new(
+        secrets: &[String],
+        channel: &Channel,
+        credential: &HeaderValue,
+        memory: &Budget,
+    ) -> Option<Self> {
+        (!secrets.is_empty()).then(|| Self {
+            secrets: spellings(secrets).into(),
+            channel: channel.clone(),
+            credential: credential.clone(),
+            memory: memory.clone(),
+        })
+    }
+
+    /// The body of `PublishBuildToolEventStream` without the secrets. One that cannot be parsed ends
+    /// with an error.
+    pub(super) fn mask_stream(self, body: Body) -> Body {
+        let events =
+            relay::events(bbb_grpc::build_events::event_pieces(WholeBody::new(body))).boxed();
+        let batches = events.ready_chunks(MAX_BATCH_EVENTS).then(move |batch| {
+            let masker = self.clone();
+            async move { masker.mask_batch(batch.into_iter().collect::<Result<_, _>>()?).await }
+        });
+        Body::new(WholeBody::from_stream(batches))
+    }
+
+    /// The masked events as gRPC messages.
+    async fn mask_batch(&self, events: Vec<RelayedEvent>) -> anyhow::Result<Vec<u8>> {
+        let secrets = Arc::clone(&self.secrets);
+        let mut events = spawn_blocking(move || mask_texts(&secrets, events)).await??;
+        let mut copies = Vec::new();
+        for (file, uri) in events.iter_mut().flat_map(RelayedEvent::diagnostic_blobs) {
+            copies.push(self.replace_file(file, uri).boxed());
+        }
+        stream::iter(copies).buffer_unordered(CONCURRENT_FILES).count().boxed().await;
+        let mut messages = Vec::new();
+        for event in events.iter().map(RelayedEvent::encode) {
+            // The message is not compressed.
+            messages.push(0);
+            messages.extend(u32::try_from(event.len())?.to_be_bytes());
+            messages.extend(event);
+        }
+        Ok(messages)
+    }
+
+    /// Makes `uri` name a masked copy if `file` has a secret, and nothing if that is not known.
+    async fn replace_file(&self, file: File, uri: &mut String) {
+        match self.masked_copy(&file).await {
+            Ok(None) => {}
+            Ok(Some(copy)) => *uri = format!("bytestream://cluster/{copy}"),
+            Err(error) => {
+                let error = format!("{error:#}");
+                tracing::debug!(error, "Failed to mask a file of a build; its pages will lack it");
+                uri.clear();
+            }
+        }
+    }
+
+    async fn masked_copy(&self, file: &File) -> anyhow::Result<Option<BlobResource>> {
+        let (instance, digest) = file.blob().context("it is not a blob")?;
+        anyhow::ensure!(digest.size_bytes() <= MAX_FILE_BYTES, "it is too large");
+        let _memory = self.memory.reserve(2 * digest.size_bytes()).await;
+        let resource = BlobResource { instance, digest, compressor: Compressor::Identity };
+        let bytes = self.read(&resource).await?;
+        let secrets = Arc::clone(&self.secrets);
+        let Some(masked) = spawn_blocking(move || mask_file(&secrets, &bytes)).await?? else {
+            return Ok(None);
+        };
+        let digest = self.write(&resource.instance, masked).await?;
+        Ok(Some(BlobResource { digest, ..resource }))
+    }
+
+    async fn read(&self, blob: &BlobResource) -> anyhow::Result<Vec<u8>> {
+        let request = ReadRequest { resource_name: blob.to_string(), ..ReadRequest::default() };
+        let mut client = ByteStreamClient::new(self.channel.clone());
+        let mut pieces = client.read(self.request(request)).await?.into_inner();
+        let mut bytes = Vec::new();
+        while let Some(piece) = pieces.message().await? {
+            bytes.extend_from_slice(&piece.data);
+        }
+        Ok(bytes)
+    }
+
+    async fn write(&self, instance: &InstanceName, bytes: Vec<u8>) -> anyhow::Result<Digest> {
+        let digest = Digest::of(Function::Sha256, &bytes);
+        let (id, hash) = (uuid::Uuid::new_v4(), digest.hex());
+        let name = format!("{instance}/uploads/{id}/blobs/{hash}/{}", bytes.len());
+        let piece = |(index, data): (usize, &[u8])| WriteRequest {
+            resource_name: name.trim_start_matches('/').to_owned(),
+            write_offset: (index * WRITE_PIECE_BYTES) as i64,
+            finish_write: (index + 1) * WRITE_PIECE_BYTES >= bytes.len(),
+            data: data.to_vec(),
+        };
+        let pieces = Vec::from_iter(bytes.chunks(WRITE_PIECE_BYTES).enumerate().map(piece));
+        drop(bytes);
+        ByteStreamClient::new(self.channel.clone())
+            .write(self.request(stream::iter(pieces)))
+            .await?;
+        Ok(digest)
+    }
+
+    fn request<M>(&self, message: M) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message);
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, self.credential.clone())]);
+        *request.metadata_mut() = MetadataMap::from_headers(headers);
+        request
+    }
+}
+
+/// The secrets, also as Bazel sends them in options: with their UTF-8 read as Latin-1.
+fn spellings(secrets: &[String]) -> Vec<String> {
+    let others = secrets.iter().filter(|secret| !secret.is_ascii());
+    let others = others.map(|secret| secret.trim().bytes().map(char::from).collect());
+    secrets.iter().cloned().chain(others).collect()
+}
+
+fn mask(secrets: &[String], text: &[u8]) -> io::Result<Vec<u8>> {
+    let mut masked = Vec::with_capacity(text.len());
+    mask_report(secrets, MaskExtent::Parts, text, &mut masked)?;
+    Ok(masked)
+}
+
+fn mask_texts(secrets: &[String], mut events: Vec<RelayedEvent>) -> io::Result<Vec<RelayedEvent>> {
+    let texts = Mutex::new(Vec::new());
+    let collect = |text: &str| {
+        lock(&texts).extend(text.bytes().chain([SEPARATOR]));
+        None
+    };
+    events.iter_mut().for_each(|event| event.rewrite_text(&collect));
+    let texts = lock(&texts);
+    let masked = mask(secrets, &texts)?;
+    if masked != *texts {
+        let masked = Mutex::new(masked.split(|byte| *byte == SEPARATOR));
+        let next = |_: &str| {
+            Some(String::from_utf8_lossy(lock(&masked).next().unwrap_or_default()).into())
+        };
+        events.iter_mut().for_each(|event| event.rewrite_text(&next));
+    }
+    Ok(events)
+}
+
+/// `None` if the file has no secret. Bazel compresses its profile, which names commands.
+fn mask_file(secrets: &[String], bytes: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    if !bytes.starts_with(&GZIP_MAGIC) {
+        return Ok(Some(mask(secrets, bytes)?).filter(|masked| masked != bytes));
+    }
+    let mut text = Vec::new();
+    if MultiGzDecoder::new(bytes).take(MAX_FILE_BYTES + 1).read_to_end(&mut text)? as u64
+        > MAX_FILE_BYTES
+    {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    let masked = mask(secrets, &text)?;
+    if masked == text {
+        return Ok(None);
+    }
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    io::copy(&mut &*masked, &mut encoder)?;
+    encoder.finish().map(Some)
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_build_events::{MessagePiece, script};
+    use futures::TryStreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn each_event_of_a_batch_keeps_its_own_text_without_the_secrets() {
+        let texts = ["one sésame\n", "", "two sÃ©same\n", "three\n"];
+        let requests = script::encoded("sésame", texts.map(script::progress));
+        let piece = |bytes: Vec<u8>| Ok(MessagePiece { bytes: bytes.into(), ends_message: true });
+        let events = relay::events(stream::iter(requests).map(piece)).try_collect().await.unwrap();
+        let masked = mask_texts(&spellings(&["sésame".into()]), events).unwrap();
+        let masked = Vec::from_iter(masked.iter().map(RelayedEvent::encode));
+        let build = script::fold(masked.iter().map(Vec::as_slice), 100);
+        assert_eq!(build.log.head, "one ***\ntwo ***\nthree\n");
+        assert!(masked[0].windows(7).any(|id| id == "sésame".as_bytes()));
+    }
+
+    #[test]
+    fn only_a_file_with_a_secret_gets_a_copy_also_if_it_is_compressed() {
+        let secrets = ["sesame".to_owned()];
+        assert_eq!(mask_file(&secrets, b"open").unwrap(), None);
+        assert_eq!(mask_file(&secrets, b"open sesame").unwrap().unwrap(), b"open ***");
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        io::copy(&mut &b"open sesame"[..], &mut encoder).unwrap();
+        let copy = mask_file(&secrets, &encoder.finish().unwrap()).unwrap().unwrap();
+        assert_eq!(io::read_to_string(MultiGzDecoder::new(&*copy)).unwrap(), "open ***");
+    }
+}
