@@ -17,7 +17,7 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 /// The command line of `log`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The id or URL of a build, which may be left out for the latest of this checkout's branch. Or
+    /// The id or URL of a build, which may be left out for the one that report shows. Or
     /// the name of a log, as in an operation's metadata, before which the node's URL may stand
     #[arg(value_name = "BUILD|NAME")]
     first: String,

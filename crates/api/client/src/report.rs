@@ -22,8 +22,8 @@ const OWN_FAILURE_WAIT: Duration = Duration::from_secs(10);
 /// The command line of `report`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The invocation id of the build, or its URL in the web UI [default: the latest build of this
-    /// checkout's branch]
+    /// The invocation id of the build, or its URL in the web UI [default: this job's latest call of
+    /// run, or else the latest build of this checkout's branch]
     build: Option<String>,
     /// How long to wait for the build's last events and records. After that, what has arrived is
     /// printed

@@ -10,7 +10,8 @@ use serde::Serialize;
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::paging::{PageWindow, Paged};
+use super::overview::BuildOverview;
+use super::paging::PageWindow;
 use super::{attachment, overview};
 use crate::action_failure::with_details;
 use crate::error::Result;
@@ -27,8 +28,9 @@ const LISTING_DELAY_MS: u64 = 3000;
 
 #[derive(Serialize)]
 struct CallView {
-    failures: Paged<Failure>,
-    /// The end of the output, unless `failures` has it.
+    #[serde(flatten)]
+    overview: BuildOverview,
+    /// The end of the output, unless a failure has it.
     output: Vec<Excerpt>,
     /// The builds of the command, the latest first.
     builds: Vec<BuildListEntry>,
@@ -38,12 +40,14 @@ pub(super) async fn page(request: PageRequest, call: Invocation) -> PageResult {
     let failure = failure(&request, &call).await;
     let view = CallView {
         output: if failure.is_some() { Vec::new() } else { output(&request, &call).await },
-        failures: PageWindow::named(&request, "offset", 1)?.paginate(failure),
+        overview: BuildOverview::of_failures(
+            PageWindow::named(&request, "offset", 1)?.paginate(failure),
+        ),
         builds: listed_builds(&request, &call).await?.into_iter().map(Into::into).collect(),
     };
     let summary = &call.summary;
     let body = html! {
-        (failures::draw(&request, &view.failures))
+        (failures::draw(&request, &view.overview.failures))
         @if summary.status == BuildStatus::Disconnected {
             (banner(Tone::Warn, "The end of this call was not recorded", "The node that had accepted it stopped."))
         }

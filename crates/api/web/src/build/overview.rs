@@ -92,6 +92,22 @@ pub(super) async fn view(
 }
 
 impl BuildOverview {
+    /// That of a call, which has none of the other parts.
+    pub(super) fn of_failures(failures: Paged<Failure>) -> Self {
+        Self {
+            headlines: Vec::new(),
+            failures,
+            next_steps: NextSteps::default(),
+            targets: Counts::default(),
+            tests: Counts::default(),
+            critical_path_ms: 0,
+            log: Excerpt::default(),
+            repeat: None,
+            in_progress: Vec::new(),
+            latest_actions: Vec::new(),
+        }
+    }
+
     /// `3 tests (1 failed)`, and likewise the targets.
     pub(super) fn counts(&self, build: &Invocation) -> Vec<String> {
         let all = [

@@ -1,0 +1,129 @@
+"""Each call is a build of its own, and `report` and `log` show the job's latest."""
+
+import asyncio
+import json
+import signal
+from pathlib import Path
+
+import pytest
+
+from lab.call_pages import command, ended_calls, id_of, page
+from lab.cluster import Cluster
+from lab.machine import add_bazel
+from lab.node import Node
+from lab.processes import bind, run
+from lab.runners import OWN_FAILURE, Checkout, show_bazel
+
+WORKSPACE = {
+    "MODULE.bazel": "",
+    ".gitignore": "/bazel-*\n",
+    "BUILD": '[genrule(name = it, outs = [it + ".txt"], cmd = "echo said by %s; %s >$@" % (it, it)) for it in ["true", "false"]]\n',
+}
+
+
+async def verdict(checkout: Checkout) -> str:
+    return (await command(checkout, "report")).stdout.split(":")[0].removeprefix("## ")
+
+
+async def test_each_call_is_listed_with_its_own_caller_and_verdict(cluster: Cluster, policy: Path, work: Path) -> None:
+    policy.write_text(policy.read_text().replace('["execute", "run", "events"]', '["execute", "run"]'))
+    node = await cluster.add_node(1, f"--policy={policy}")
+    checkout = Checkout(work / "checkout", node.url)
+    checkout.git("remote", "add", "origin", "git@example.com:acme/app.git")
+    ids = []
+    # Bazel's exit codes for an interrupt and for a lost cache entry mean nothing here.
+    for token, job, code in [("bbb_dev", "1", 0), ("bbb_bob", "2", 8), ("bbb_dev", "1", 39), ("bbb_dev", "1", 0)]:
+        checkout.environment |= {"BBB_TOKEN": token, "BBB_JOB": job}
+        ids.append(id_of(await checkout.shell(f"exit {code}", code=code)))
+    calls = await ended_calls(node, 4)
+    assert [(it["id"], it["identity"], it["status"], it["exit_code"]) for it in calls] == [
+        (ids[0], "token:dev/1", "passed", 0),
+        (ids[1], "token:dev/bob", "failed", 8),
+        (ids[2], "token:dev/1", "failed", 39),
+        (ids[3], "token:dev/1", "passed", 0),
+    ]
+    assert calls[0]["group"] == calls[2]["group"] != calls[1]["group"]
+    origin = {"command": "sh", "pattern": "-ec 'exit 8'", "user": "ann", "repo": "https://example.com/acme/app", "branch": "main"}
+    assert origin.items() <= calls[1].items() and calls[1]["commit"] == checkout.git("rev-parse", "HEAD")
+    assert len(json.loads(await page(node, "/i.json"))["builds"]) == 4
+    assert "Passed" in await page(node, f"/i/{ids[0]}") and "The exit code is 8" in await page(node, f"/i/{ids[1]}")
+
+
+async def test_report_shows_the_latest_call_of_its_own_job(node: Node, checkout: Checkout, work: Path) -> None:
+    other = Checkout(work / "other", node.url)
+    for each in (checkout, other):
+        each.git("remote", "add", "origin", "short:app")
+        each.git("config", "url.https://example.com/acme/.insteadOf", "short:")
+    await checkout.run("true")
+    assert await verdict(checkout) == "Passed"
+    failed = await checkout.shell("echo error: no such thing >&2; exit 3", code=3)
+    await other.run("true")
+    report = (await command(checkout, "report")).stdout
+    assert report.startswith("## Failed") and id_of(failed) in report and "```text\nerror: no such thing" in report, report
+    assert await verdict(other) == "Passed"
+    # A later step of a CI job may have another clone.
+    checkout.environment["BBB_JOB"] = other.environment["BBB_JOB"] = "shared"
+    await checkout.run("false", code=1)
+    assert await verdict(other) == "Failed"
+
+
+async def test_report_never_passes_after_a_failure_of_ours_or_an_interrupt(node: Node, checkout: Checkout) -> None:
+    await checkout.run("true")
+    await checkout.run("--secret=UNSET", "true", code=OWN_FAILURE)
+    report = (await command(checkout, "report")).stdout
+    assert report.startswith("## Failed: `run -- true`") and "UNSET" in report, report
+    assert "has not started" in (await command(checkout, "log", "//:any", code=1)).stderr
+
+    await checkout.run("--output=absent", "true", code=OWN_FAILURE)
+    report = (await command(checkout, "report")).stdout
+    assert report.startswith("## Failed: `run -- true`") and "--output=absent" in report, report
+
+    with checkout.started("sh", "-c", "echo begun; sleep 4321") as call:
+        await call.line()
+        assert (await command(checkout, "report", "--wait=0s")).stdout.startswith("## Running")
+        call.process.send_signal(signal.SIGINT)
+        assert (await call.end()).code == 130
+    assert await verdict(checkout) == "Cancelled"
+    assert [it["status"] for it in await ended_calls(node, 3)] == ["passed", "passed", "cancelled"]
+
+
+@pytest.mark.tools("bazel")
+async def test_a_call_stands_for_the_builds_of_its_command(cluster: Cluster, work: Path, gates: Path) -> None:
+    show_bazel(gates)
+    bind(gates / "bin", "/usr/local/bin")
+    node = await cluster.add_node(1, f"--sandbox_folder={gates}")
+    checkout = Checkout(work / "checkout", node.url, WORKSPACE)
+    await checkout.run("bazel", "build", "//:true")
+    assert await verdict(checkout) == "Passed"
+
+    await checkout.shell("bazel build //:true; echo error: not deployed; exit 4", code=4)
+    report = (await command(checkout, "report")).stdout
+    assert report.startswith("## Failed") and "Passed" not in report and "```text\nerror: not deployed" in report, report
+
+    call = await checkout.shell("bazel build //:false || bazel info; bazel build //:true; exit 1", code=1)
+    report, log = await asyncio.gather(command(checkout, "report"), command(checkout, "log", "//:false"))
+    assert report.stdout.startswith("## Failed") and "### [`//:false`]" in report.stdout and "said by false" in report.stdout, report.stdout
+    assert log.stdout == "said by false\n"
+    builds = json.loads(await page(node, f"/i/{id_of(call)}.json"))["builds"]
+    assert [(it["pattern"], it["status"]) for it in builds] == [("//:true", "passed"), ("//:false", "failed")]
+
+    for typo in ("--tset", "--config=nope"):
+        await checkout.run("bazel", "build", "//:true")
+        await checkout.run("bazel", "build", typo, code=2)
+        report = (await command(checkout, "report")).stdout
+        assert report.startswith("## Failed") and "ERROR" in report, report
+
+
+@pytest.mark.tools("bazel")
+async def test_report_finds_a_later_plain_build_where_the_name_of_the_host_does_not_resolve(node: Node, work: Path) -> None:
+    add_bazel(work)
+    (work / "hosts").write_text("127.0.0.1 localhost\n")
+    (work / "nsswitch.conf").write_text("hosts: files\n")
+    for name in ("hosts", "nsswitch.conf"):
+        bind(work / name, f"/etc/{name}")
+    checkout = Checkout(work / "checkout", node.url, WORKSPACE)
+    await checkout.run("true")
+    await run("bazel", "build", f"--bes_backend={node.url}", "//:false", code=1, cwd=checkout.folder)
+    del checkout.environment["USER"]
+    report = await command(checkout, "report")
+    assert "on unknown" in report.stderr and report.stdout.startswith("## Failed: `bazel build //:false`"), report.output
