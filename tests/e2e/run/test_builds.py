@@ -96,7 +96,8 @@ async def test_a_call_stands_for_the_builds_of_its_command(cluster: Cluster, wor
     await checkout.run("bazel", "build", "//:true")
     assert await verdict(checkout) == "Passed"
 
-    await checkout.shell("bazel build //:true; echo error: not deployed; exit 4", code=4)
+    call = await checkout.shell("bazel build //:true; echo error: not deployed; exit 4", code=4)
+    assert "Starting local Bazel server" not in call.stderr and "discarding analysis cache" not in call.stderr
     report = (await command(checkout, "report")).stdout
     assert report.startswith("## Failed") and "Passed" not in report and "```text\nerror: not deployed" in report, report
 

@@ -1,5 +1,6 @@
 //! Tests of whole streams, on nodes that share a store.
 
+mod calls;
 mod clock;
 mod maintenance;
 mod rig;

@@ -28,6 +28,8 @@ pub(crate) struct Candidate {
     /// For an action of a scope, the platform properties with which the policy has restricted it to
     /// certain workers. With `None`, it is routed like the action of a client without a scope.
     pub(crate) routing: Option<Platform>,
+    /// Whether no row and no list may have the action's digest.
+    pub(crate) is_private: bool,
 }
 
 impl Candidate {
@@ -54,6 +56,7 @@ impl Candidate {
             return None;
         }
         Some(Self {
+            is_private: false,
             queued_at: Instant::now(),
             key: recheck_key(key),
             metadata: metadata.clone(),
@@ -99,6 +102,7 @@ impl Candidate {
             client_execution: None,
             registry_credentials,
             routing,
+            is_private: submission.description.source == bbb_tracker::PRIVATE_SOURCE,
         }
     }
 

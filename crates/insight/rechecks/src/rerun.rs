@@ -61,6 +61,7 @@ impl Candidate {
                 continue;
             }
             let RequestMetadata { target, mnemonic, .. } = self.metadata.clone();
+            let source = if self.is_private { bbb_tracker::PRIVATE_SOURCE } else { "" }.to_owned();
             let mut submission = reruns.submission(key.clone()).await?;
             match &routing {
                 Some(routing) => {
@@ -73,7 +74,8 @@ impl Candidate {
                 layer_use,
                 has_distinct_times,
                 priority: if is_overdue { 0 } else { *PRIORITIES.end() },
-                description: Description { target, mnemonic, ..Description::default() }.into(),
+                description: Description { target, mnemonic, source, ..Description::default() }
+                    .into(),
                 avoided_workers: avoided_workers.clone(),
                 registry_credentials: self.registry_credentials.clone(),
                 ..submission

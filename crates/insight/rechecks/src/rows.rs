@@ -16,7 +16,7 @@ impl Candidate {
         first: &ResultSummary,
         second_worker: String,
     ) -> RecheckRow {
-        let execution = ActionRow {
+        let mut execution = ActionRow {
             ts: Timestamp::now(),
             instance: self.key.instance.to_string(),
             target: self.metadata.target.clone(),
@@ -26,6 +26,9 @@ impl Candidate {
             worker: first.worker.clone(),
             ..ActionRow::default()
         };
+        if self.is_private {
+            execution.make_private();
+        }
         let conflict_row =
             conflict_row(&execution, (&self.cached.worker, &self.cached.outputs), &first.outputs);
         let ActionRow { ts, instance, target, mnemonic, digest_function, action, worker, .. } =
@@ -52,7 +55,8 @@ impl Candidate {
         // give none.
         let is_same_action = row.reused_from.is_empty();
         let have_passed = first.has_passed && self.cached.has_passed;
-        if verdict == Verdict::Nondeterministic && is_same_action && have_passed {
+        if verdict == Verdict::Nondeterministic && is_same_action && have_passed && !self.is_private
+        {
             recorder.record(conflict_row);
         }
         row

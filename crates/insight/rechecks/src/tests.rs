@@ -67,6 +67,7 @@ fn the_odd_one_of_three_results_is_suspected() {
         ("TestRunner", run("a", None), run("b", Some("cached")), Nondeterministic),
     ] {
         let hit = Candidate {
+            is_private: false,
             routing: Default::default(),
             queued_at: Instant::now(),
             key: ActionKey::new(InstanceName::default(), Digest::empty(Function::Sha256)),

@@ -16,7 +16,7 @@ use crate::request::{ActionRequest, bounded, digest_text};
 const MAX_POOL_BYTES: usize = 128;
 /// The `source` in the description of a private action. No path has this byte, and schedulers of
 /// all releases pass the field on.
-const PRIVATE_SOURCE: &str = "\0private";
+pub const PRIVATE_SOURCE: &str = "\0private";
 const PAGE_SIZE: usize = 1000;
 /// The most pages of each stage that are searched.
 const MAX_PAGES: usize = 20;

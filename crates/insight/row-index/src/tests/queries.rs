@@ -49,6 +49,24 @@ async fn finds_rows_across_row_groups_and_segments() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hides_the_digests_that_an_earlier_release_has_stored_for_a_call() {
+    let rig = Rig::new();
+    let call = |number| bbb_rows::ActionRow {
+        tool: "run".into(),
+        action: format!("{}/140", "ab".repeat(32)),
+        stdout: "cd/1".into(),
+        ..action("call", number)
+    };
+    let day = Day::of(call(0).ts);
+    Compactor::new(rig.archive.clone()).import(day, [call(0).into()].into_iter()).await.unwrap();
+    rig.write([call(1)]).await;
+    let rows = rig.synced().await.actions_of("call").await.unwrap();
+    let is_hidden =
+        Vec::from_iter(rows.iter().map(|row| row.is_private() && row.stdout.is_empty()));
+    assert_eq!(is_hidden, [true, true]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn lists_builds_by_each_filter() {
     let rig = Rig::new();
     let failed = InvocationRow {

@@ -1,0 +1,43 @@
+//! Tests of the builds that a node writes for calls of `run`.
+
+use std::sync::Arc;
+
+use bbb_digest::{Digest, Function};
+use bbb_rows::{AnyRow, BuildStatus};
+use object_store::memory::InMemory;
+
+use super::rig::{HOUR, ID, Node};
+use crate::{CallEnd, CallStart, RecordedCall};
+
+fn begin(node: &Node) -> RecordedCall {
+    node.ingest.record_call(CallStart {
+        id: ID.into(),
+        instance: "team".parse().unwrap(),
+        sender: None,
+        command: vec!["sh".into(), "-c".into(), "exit 8".into()],
+        origin: vec![("BRANCH_NAME".into(), "fix".into()), ("OTHER".into(), "dropped".into())],
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_gets_the_row_of_its_end_and_names_its_output_only_privately() {
+    let output = Digest::of(Function::Sha256, b"printed");
+    for (end, status, exit_code) in [
+        (CallEnd::Exited(0), BuildStatus::Passed, Some(0)),
+        (CallEnd::Exited(8), BuildStatus::Failed, Some(8)),
+        (CallEnd::Cancelled, BuildStatus::Cancelled, Some(130)),
+        (CallEnd::Failed, BuildStatus::Failed, Some(125)),
+    ] {
+        let node = Node::start(&Arc::new(InMemory::new()), None);
+        begin(&node).end(end, String::new(), &[("stdout", output)]);
+        tokio::time::sleep(HOUR).await;
+        let build = node.build().await.unwrap();
+        assert_eq!(build.call_output[0].blob(), Some(("team".parse().unwrap(), output)));
+        assert_eq!((build.all_files().count(), build.metadata.len()), (0, 1));
+        let rows = node.host.rows.lock().unwrap();
+        let Some(AnyRow::Invocation(row)) = rows.last() else { panic!("{rows:?}") };
+        assert_eq!((row.status, row.exit_code), (status, exit_code));
+        let facts = [&row.tool, &row.command, &row.pattern, &row.branch, &row.instance];
+        assert_eq!(facts, ["run", "sh", "-c 'exit 8'", "fix", "team"]);
+    }
+}
