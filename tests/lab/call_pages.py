@@ -30,7 +30,8 @@ async def ended_calls(node: Node, count: int) -> list[dict[str, Any]]:
     calls: list[dict[str, Any]] = []
 
     async def are_listed() -> bool:
-        calls[:] = [it for it in json.loads(await page(node, "/i.json?tool=run"))["builds"] if it["has_events"] and it["status"] != "running"]
+        listed = json.loads(await page(node, "/i.json?tool=run"))["builds"]
+        calls[:] = [it for it in listed if it["has_events"] and it["status"] != "running"]
         return len(calls) >= count
 
     await wait_until(f"{count} calls are listed", are_listed, 120)

@@ -1,6 +1,5 @@
 """Each call is a build of its own, and `report` and `log` show the job's latest."""
 
-import asyncio
 import json
 import signal
 from pathlib import Path
@@ -102,9 +101,9 @@ async def test_a_call_stands_for_the_builds_of_its_command(cluster: Cluster, wor
     assert report.startswith("## Failed") and "Passed" not in report and "```text\nerror: not deployed" in report, report
 
     call = await checkout.shell("bazel build //:false || bazel info; bazel build //:true; exit 1", code=1)
-    report, log = await asyncio.gather(command(checkout, "report"), command(checkout, "log", "//:false"))
-    assert report.stdout.startswith("## Failed") and "### [`//:false`]" in report.stdout and "said by false" in report.stdout, report.stdout
-    assert log.stdout == "said by false\n"
+    report = (await command(checkout, "report")).stdout
+    assert report.startswith("## Failed") and "### [`//:false`]" in report and "said by false" in report, report
+    assert (await command(checkout, "log", "//:false")).stdout == "said by false\n"
     builds = json.loads(await page(node, f"/i/{id_of(call)}.json"))["builds"]
     assert [(it["pattern"], it["status"]) for it in builds] == [("//:true", "passed"), ("//:false", "failed")]
 

@@ -102,11 +102,16 @@ async def test_without_a_policy_a_reader_does_not_see_the_output(cluster: Cluste
 
 
 @pytest.mark.tools("bazel")
-@pytest.mark.parametrize("strategy", ["remote", "local"])
-async def test_a_secret_that_bazel_gets_is_on_no_page(cluster: Cluster, policy: Path, work: Path, gates: Path, strategy: str) -> None:
+@pytest.mark.parametrize(("strategy", "is_external"), [("remote", False), ("local", True)])
+async def test_a_secret_that_bazel_gets_is_on_no_page(
+    cluster: Cluster, policy: Path, work: Path, gates: Path, strategy: str, is_external: bool
+) -> None:
     show_bazel(gates)
     bind(gates / "bin", "/usr/local/bin")
-    node = await cluster.add_node(1, f"--policy={policy}", f"--sandbox_folder={gates}")
+    shown = f"--sandbox_folder={gates}"
+    node = await cluster.add_node(0 if is_external else 1, f"--policy={policy}", shown)
+    if is_external:
+        await cluster.add_external_worker(node.port, 1, "bbb_worker", [shown])
     build = """
 load("@rules_shell//shell:sh_test.bzl", "sh_test")
 sh_test(name = "tells", srcs = ["tells.sh"])

@@ -236,8 +236,8 @@ impl Gate {
     }
 
     /// Whether `caller` may be led to the files and the output of a private action, which the
-    /// identity `owner` has submitted in `scope`. Without a policy file, all who may execute are one
-    /// identity.
+    /// identity `owner` has submitted in `scope`. Without a policy file, all who may execute are
+    /// one identity.
     pub fn shows_private(
         &self,
         caller: &Caller,

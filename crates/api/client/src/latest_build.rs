@@ -3,10 +3,10 @@
 //! If this job has made calls of `run`, that is its latest call, unless Bazel has run in this
 //! workspace since. A call stands for the builds that its command has started.
 //!
-//! Otherwise it is the latest build of the branch. A build names its branch only if CI, `run` or a workspace status script tells it. One that names
-//! none counts if it ran in this workspace while the branch was checked out. A build that fails
-//! early names little, and counts unless that little contradicts. Otherwise the build before it
-//! would be shown, which may have passed.
+//! Otherwise it is the latest build of the branch. A build names its branch only if CI, `run` or a
+//! workspace status script tells it. One that names none counts if it ran in this workspace while
+//! the branch was checked out. A build that fails early names little, and counts unless that little
+//! contradicts. Otherwise the build before it would be shown, which may have passed.
 
 use std::{
     collections::HashSet,

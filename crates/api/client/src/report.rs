@@ -55,8 +55,8 @@ pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<St
     }
 }
 
-/// The cluster's `report` of a call, which may be empty, with the verdict that `run` has given here.
-/// They differ if `run` has failed or was interrupted before or after its command.
+/// The cluster's `report` of a call, which may be empty, with the verdict that `run` has given
+/// here. They differ if `run` has failed or was interrupted before or after its command.
 fn with_local_verdict(call: &LocalCall, report: &str) -> String {
     let (heading, rest) = report.split_once("\n\n").unwrap_or((report, ""));
     let own_title = code_span(&format!("run -- {}", call.program));

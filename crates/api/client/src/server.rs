@@ -166,8 +166,8 @@ impl ServerArgs {
     }
 
     /// Like [`Self::or_inferred`], for a command that uploads the checkout. A server of `.bazelrc`
-    /// counts only if the user has chosen it too: by a login, or without any invitation by having it
-    /// execute every build.
+    /// counts only if the user has chosen it too: by a login, or without any invitation by having
+    /// it execute every build.
     pub(crate) fn or_inferred_for_files(self) -> anyhow::Result<Self> {
         let invited = StoredCredentials::invited_server();
         let found = self.or_inferred(None)?;

@@ -119,9 +119,9 @@ impl Operations {
         Ok(response)
     }
 
-    /// A page of the operations that `caller` may know, and where the next page begins. The names of
-    /// an operation's logs follow from its id, so neither the token nor the length of a page depends
-    /// on a hidden one.
+    /// A page of the operations that `caller` may know, and where the next page begins. The names
+    /// of an operation's logs follow from its id, so neither the token nor the length of a page
+    /// depends on a hidden one.
     async fn visible_page(
         &self,
         caller: &Caller,

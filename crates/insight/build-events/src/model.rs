@@ -41,8 +41,8 @@ pub fn takes_arguments(command: &str) -> bool {
 pub struct Build {
     /// The invocation id.
     pub id: String,
-    /// Whether it is a call of the subcommand `run`. Its `command` and `patterns` are then a program
-    /// and its arguments.
+    /// Whether it is a call of the subcommand `run`. Its `command` and `patterns` are then a
+    /// program and its arguments.
     pub is_call: bool,
     /// Bazel's `--build_request_id`.
     pub build_id: String,

@@ -43,8 +43,8 @@ impl RelayedEvent {
         *self = Self::of(filter);
     }
 
-    /// The blobs that explain the build, each with its URI in the event: a test's files, an action's
-    /// output, and the tool's logs. The outputs of targets are not among them.
+    /// The blobs that explain the build, each with its URI in the event: a test's files, an
+    /// action's output, and the tool's logs. The outputs of targets are not among them.
     pub fn diagnostic_blobs(&mut self) -> Vec<(File, &mut String)> {
         let envelope = self.0.ordered.as_mut().and_then(|ordered| ordered.envelope.as_mut());
         let files: Vec<&mut proto::File> = match envelope.and_then(Envelope::payload_mut) {

@@ -2,8 +2,8 @@
 //! can fetch that blob.
 //!
 //! A *private* action is a call of `run`, whose inputs are files that nobody has committed, or an
-//! action of a command that has secrets. Its rows have a *stand-in* for its digest, so that they can
-//! still be counted and matched with each other.
+//! action of a command that has secrets. Its rows have a *stand-in* for its digest, so that they
+//! can still be counted and matched with each other.
 
 use crate::{ActionRow, AnyRow};
 
@@ -63,8 +63,8 @@ impl ActionRow {
 }
 
 impl AnyRow {
-    /// Removes the digests that release 0.6.0 has stored for calls, and for evicted blobs, which may
-    /// be files of calls.
+    /// Removes the digests that release 0.6.0 has stored for calls, and for evicted blobs, which
+    /// may be files of calls.
     pub fn hide_private_digests(&mut self) {
         match self {
             Self::Action(row) if row.tool == CALL_TOOL => row.make_private(),

@@ -127,7 +127,8 @@ impl State {
         }
     }
 
-    /// If that fails, as on a full disk, the file goes, so that no earlier call counts as the latest.
+    /// If that fails, as on a full disk, the file goes, so that no earlier call counts as the
+    /// latest.
     fn save(&mut self) {
         let Some(path) = &self.file else { return };
         self.call.latest_ms = Timestamp::now().0 / 1000;

@@ -70,8 +70,8 @@ impl EventMasker {
         })
     }
 
-    /// The body of `PublishBuildToolEventStream` without the secrets. One that cannot be parsed ends
-    /// with an error.
+    /// The body of `PublishBuildToolEventStream` without the secrets. One that cannot be parsed
+    /// ends with an error.
     pub(super) fn mask_stream(self, body: Body) -> Body {
         let events =
             relay::events(bbb_grpc::build_events::event_pieces(WholeBody::new(body))).boxed();
