@@ -167,5 +167,4 @@ async def test_the_only_node_gives_a_queued_call_back(cluster: Cluster, work: Pa
             await node.exited(60)
             await cluster.start([node])
             ended = await later.end()
-    # A client may send it again.
-    assert ended.code == 0 or "the call has not started" in ended.stderr, ended.stderr
+    assert ended.code == 0, ended.stderr

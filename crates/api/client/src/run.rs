@@ -3,7 +3,8 @@
 //! A call is one `Execute`. Its input root is the runner's home folder: a `.bazelrc`, and the files
 //! in `checkout`. `listing` asks `git` for those, and `scan` hashes them. `repository` and `history`
 //! make the runner's git folders, `bazel` writes the `.bazelrc`, and `tree` uploads it all. `call`
-//! follows the command, `stdin` feeds it, and `outputs` fetches what it has made.
+//! follows the command, `stdin` feeds it, and `outputs` fetches what it has made. `job` and `record`
+//! name the call.
 
 mod bazel;
 mod call;
@@ -15,16 +16,16 @@ mod listing;
 mod memo;
 mod notices;
 mod outputs;
+pub(crate) mod record;
 mod repository;
 mod scan;
 mod stdin;
 mod tree;
 
 use std::{
-    collections::{BTreeMap, HashMap},
-    env, future,
+    collections::BTreeMap,
+    env,
     path::{Component, Path},
-    pin::pin,
     time::Duration,
 };
 
@@ -47,21 +48,18 @@ use prost::Message as _;
 pub use self::listing::any_git_listing;
 use self::{
     bazel::{BazelSetup, EMPTY_HELPER},
-    call::Ended,
+    call::{Call, Ended},
     digests::KnownDigests,
     git::Checkout,
     job::Job,
     listing::Listing,
     outputs::{EarlierFiles, NotFetched},
+    record::CallRecord,
     scan::ScannedFiles,
     stdin::{InputLog, PipedInput},
     tree::{InputTree, SentFiles},
 };
-use crate::{
-    remote_cas::{LocalBlob, RemoteCas},
-    server::ServerArgs,
-    warn,
-};
+use crate::{remote_cas::RemoteCas, server::ServerArgs, warn};
 
 /// The exit code after `--timeout`, as with `timeout`.
 const TIMED_OUT: i32 = 124;
@@ -116,7 +114,10 @@ pub struct Args {
 
 /// Runs the command, and exits with its code.
 pub(crate) async fn run(args: Args) {
-    let code = call_and_fetch(args).await.unwrap_or_else(|error| {
+    let record = CallRecord::new(&args.command);
+    let ended = call_and_fetch(args, &record).await;
+    record.end(&ended);
+    let code = ended.unwrap_or_else(|error| {
         warn(&format!("{error:#}"));
         OWN_FAILURE
     });
@@ -124,12 +125,13 @@ pub(crate) async fn run(args: Args) {
     std::process::exit(code)
 }
 
-async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
+async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> {
     let input = PipedInput::start();
     let checkout = Checkout::here()?;
     let job = Job::here(&checkout.git_folder);
+    record.begin(&checkout.git_folder, &job);
     let mut headers = args.secret_headers()?;
-    let server = args.server.clone().or_inferred(None)?;
+    let server = args.server.clone().or_inferred_for_files()?;
     // Other people write `.bazelrc` (ADR 97).
     anyhow::ensure!(
         headers.is_empty() || !server.is_inferred() || server.stored_credentials()?.is_some(),
@@ -146,6 +148,8 @@ async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
     let origin = server.host_and_origin()?.1;
     let bazelrc =
         setup.bazelrc(&checkout, &origin, &instance, args.image().as_deref(), &args.command);
+    let bazelrc = format!("{bazelrc}common --build_request_id={}\n", record.id());
+    headers.extend(record.headers(&checkout, &origin)?);
     let mut generated = repository::git_files(&checkout, &listing, &files)?;
     generated.push((".bazelrc".into(), bazelrc.into()));
     generated.push((EMPTY_HELPER.0.into(), EMPTY_HELPER.1.into()));
@@ -159,18 +163,19 @@ async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
     };
     let properties = args.properties(&checkout, &job, setup, input_log.as_ref());
     let action = args.encoded_action(properties, tree.root, &command);
-    let id = format!("{:032x}", rand::random::<u128>());
     let on_start = || {
-        job.remember(&id);
+        job.remember(record.id());
         notices::remember_files(&checkout, &listing);
     };
-    let request = (action, command, &*id, &headers);
-    let ended = send_and_execute(&cas, &tree, request, input_log.as_mut(), on_start).await;
+    let call =
+        Call { cas: &cas, tree: &tree, action, command, headers, record, on_start: &on_start };
+    let ended = call.make(input_log.as_mut()).await;
     if let Some(log) = input_log {
         log.close().await;
     }
     match ended? {
         Ended::MissingInputs(why) => anyhow::bail!("the cluster does not keep the files: {why}"),
+        Ended::NotStarted(why) => anyhow::bail!(why),
         Ended::Interrupted(signal) => Ok(128 + signal),
         Ended::TimedOut => args.explain_timeout(),
         Ended::Exited(result, message) => {
@@ -178,33 +183,6 @@ async fn call_and_fetch(args: Args) -> anyhow::Result<i32> {
             args.finish(&cas, &result, &message, (sent, earlier_outputs)).await
         }
     }
-}
-
-async fn send_and_execute(
-    cas: &RemoteCas,
-    tree: &InputTree,
-    (action, command, id, headers): (Vec<u8>, Vec<u8>, &str, &HeaderMap),
-    input_log: Option<&mut InputLog>,
-    on_start: impl Fn(),
-) -> anyhow::Result<Ended> {
-    let request = (Digest::of(Function::Sha256, &action), id, headers);
-    let blob =
-        |bytes: Vec<u8>| (Digest::of(Function::Sha256, &bytes), LocalBlob::Bytes(bytes.into()));
-    let messages = HashMap::from([action, command].map(blob));
-    let mut input_failure = pin!(async {
-        if let Some(log) = input_log
-            && let Err(error) = log.forward().await
-        {
-            return error;
-        }
-        future::pending().await
-    });
-    tree.upload(cas, messages.clone(), /* trusts_directories */ true).await?;
-    let ended = call::execute(cas, request, &mut input_failure, &on_start).await?;
-    let Ended::MissingInputs(_) = ended else { return Ok(ended) };
-    // The command has not started, so this repeats nothing.
-    tree.upload(cas, messages, /* trusts_directories */ false).await?;
-    call::execute(cas, request, input_failure, on_start).await
 }
 
 impl Args {

@@ -2,6 +2,8 @@
 //! lost connections, and interrupts it after Ctrl-C or when nobody reads its output.
 
 use std::{
+    collections::HashMap,
+    future,
     io::{self, Write as _},
     pin::pin,
     sync::{
@@ -36,11 +38,12 @@ use tokio::{
 };
 use tonic::{Code, Streaming, metadata::MetadataValue};
 
+use super::{record::CallRecord, stdin::InputLog, tree::InputTree};
 use crate::{
     connection::Connection,
-    remote_cas::RemoteCas,
+    remote_cas::{LocalBlob, RemoteCas},
     remote_command::activity,
-    retry::{RetryPolicy, error_from_status},
+    retry::{CallError, RetryPolicy, connect_error_in, error_from_status},
     stream_reader::StreamReader,
     warn,
 };
@@ -54,7 +57,25 @@ const INTERRUPT_WAIT: Duration = Duration::from_secs(15);
 /// A call that is queued for this long says so.
 const QUIET_WAIT: Duration = Duration::from_secs(3);
 
+/// A call that a stopping node has given back is sent again so often, each time after a longer pause.
+const MAX_RESENDS: u32 = 15;
+const RESEND_PAUSE: Duration = Duration::from_millis(500);
+
 const MAY_HAVE_RUN: &str = "lost the call, whose command may have run";
+
+/// A call that is ready to be sent.
+pub(super) struct Call<'a> {
+    pub(super) cas: &'a RemoteCas,
+    pub(super) tree: &'a InputTree,
+    /// The encoded `Action` and `Command`.
+    pub(super) action: Vec<u8>,
+    pub(super) command: Vec<u8>,
+    /// For `Execute` alone.
+    pub(super) headers: HeaderMap,
+    pub(super) record: &'a CallRecord,
+    /// Called once the command has started.
+    pub(super) on_start: &'a dyn Fn(),
+}
 
 /// How a call has ended, if not by a failure of ours.
 pub(super) enum Ended {
@@ -66,6 +87,8 @@ pub(super) enum Ended {
     TimedOut,
     /// The command did not start, because the cluster lacks blobs.
     MissingInputs(String),
+    /// The command did not start, because a node is stopping or cannot be reached.
+    NotStarted(String),
 }
 
 /// Prints each byte of the command's stdout and stderr once.
@@ -80,15 +103,59 @@ struct Printer {
 /// The signals that interrupt a call, each with its number.
 struct Interrupts([(Signal, i32); 3]);
 
-/// The command is interrupted if `input_failure` resolves. `on_start` is called once it has started.
-pub(super) async fn execute(
-    cas: &RemoteCas,
-    (action, id, headers): (Digest, &str, &HeaderMap),
-    input_failure: impl Future<Output = anyhow::Error>,
-    on_start: impl Fn(),
+impl Call<'_> {
+    /// Sends the files and executes the call, again if its command has certainly not started.
+    pub(super) async fn make(self, input: Option<&mut InputLog>) -> anyhow::Result<Ended> {
+        let mut interrupts = Interrupts::listen()?;
+        let input_failure = async {
+            if let Some(input) = input {
+                input.forward().await?;
+            }
+            future::pending().await
+        };
+        let mut stop = pin!(async {
+            tokio::select! {
+                number = interrupts.next() => Ok(Ended::Interrupted(number)),
+                failure = input_failure => failure,
+            }
+        });
+        let blob = |bytes: &Vec<u8>| {
+            (Digest::of(Function::Sha256, bytes), LocalBlob::Bytes(bytes.clone().into()))
+        };
+        let messages = HashMap::from([&self.action, &self.command].map(blob));
+        let (mut cas, mut trusts_directories, mut refusals) = (self.cas.clone(), true, 0);
+        loop {
+            let sending = async {
+                sleep(RESEND_PAUSE * refusals).await;
+                self.tree.upload(&cas, messages.clone(), trusts_directories).await
+            };
+            tokio::select! {
+                sent = sending => sent?,
+                ended = &mut stop => return ended,
+            }
+            match execute(&self, &mut stop).await? {
+                Ended::MissingInputs(_) if trusts_directories => trusts_directories = false,
+                Ended::NotStarted(_) if refusals < MAX_RESENDS => {
+                    refusals += 1;
+                    // The upload waits for a node that restarts.
+                    cas.connection = cas.connection.with_policy(RetryPolicy::LOG_FOLLOWING);
+                }
+                ended => return Ok(ended),
+            }
+        }
+    }
+}
+
+/// Executes `call` once. If `stop` resolves, the command is interrupted and that is its end.
+async fn execute(
+    call @ Call { cas, record, on_start, .. }: &Call<'_>,
+    stop: impl Future<Output = anyhow::Result<Ended>>,
 ) -> anyhow::Result<Ended> {
-    let mut interrupts = Interrupts::listen()?;
-    let (first, rest) = submit(cas, action, id, headers).await?;
+    let (first, rest) = match submit(call).await? {
+        Ok(updates) => updates,
+        Err(why) => return Ok(Ended::NotStarted(why)),
+    };
+    record.accepted();
     let connection = cas.connection.with_policy(RetryPolicy::LOG_FOLLOWING);
     let name = first.name.clone();
     let mut updates = pin!(updates(&connection, &name, first, rest));
@@ -96,7 +163,12 @@ pub(super) async fn execute(
     let mut printing = pin!(Fuse::terminated());
     let mut waiting = pin!(sleep(QUIET_WAIT).fuse());
     let mut has_logs = false;
-    let mut input_failure = pin!(input_failure);
+    let mut stop = pin!(async {
+        tokio::select! {
+            ended = stop => ended,
+            () = printer.closed.notified() => Ok(Ended::Interrupted(SignalKind::pipe().as_raw_value())),
+        }
+    });
     let response = loop {
         let update = tokio::select! {
             update = updates.try_next() => update.context(MAY_HAVE_RUN)?.context(MAY_HAVE_RUN)?,
@@ -105,13 +177,8 @@ pub(super) async fn execute(
                 warn("waiting for a worker with a free place for a call");
                 continue;
             }
-            ended = async {
-                tokio::select! {
-                    number = interrupts.next() => Ok(Ended::Interrupted(number)),
-                    () = printer.closed.notified() => Ok(Ended::Interrupted(SignalKind::pipe().as_raw_value())),
-                    error = &mut input_failure => Err(error),
-                }
-            } => {
+            ended = &mut stop => {
+                let mut interrupts = Interrupts::listen()?;
                 let ending = async {
                     cancel(&connection, &name).await?;
                     // The logs end when the command has ended and its runner is free again.
@@ -153,19 +220,16 @@ pub(super) async fn execute(
     printer.finish(cas, response).await
 }
 
-/// Sends `Execute`, and returns the operation's first state and its later ones. It is never sent
-/// again, because the first request may have arrived.
+/// Sends `Execute`, and returns the operation's first state and its later ones. The inner error
+/// says why it was not sent. After any other failure, it may have arrived.
 async fn submit(
-    cas: &RemoteCas,
-    action: Digest,
-    id: &str,
-    headers: &HeaderMap,
-) -> anyhow::Result<(Operation, Streaming<Operation>)> {
+    Call { cas, action, headers, record, .. }: &Call<'_>,
+) -> anyhow::Result<Result<(Operation, Streaming<Operation>), String>> {
     let mut connection = cas.connection.clone();
     connection.headers.extend(headers.clone());
     let mut request = connection.request(reapi::ExecuteRequest {
         instance_name: cas.instance.to_string(),
-        action_digest: Some(action.to_proto()),
+        action_digest: Some(Digest::of(Function::Sha256, action).to_proto()),
         skip_cache_lookup: true,
         inline_stdout: true,
         inline_stderr: true,
@@ -174,7 +238,7 @@ async fn submit(
     let tool_details = Some(reapi::ToolDetails { tool_name: "run".into(), ..Default::default() });
     let metadata = reapi::RequestMetadata {
         tool_details,
-        tool_invocation_id: id.to_owned(),
+        tool_invocation_id: record.id().to_owned(),
         action_mnemonic: "Run".into(),
         ..Default::default()
     };
@@ -187,7 +251,8 @@ async fn submit(
     };
     let submitted = timeout(RetryPolicy::LONG.max_wait, submitting).await.context(MAY_HAVE_RUN)?;
     match submitted {
-        Ok((first, updates)) => Ok((first.context(MAY_HAVE_RUN)?, updates)),
+        Ok((first, updates)) => Ok(Ok((first.context(MAY_HAVE_RUN)?, updates))),
+        Err(status) if let Some(error) = connect_error_in(&status) => Ok(Err(format!("{error:#}"))),
         // Only a status that tonic has made from a broken connection has a source.
         Err(status) if std::error::Error::source(&status).is_some() => {
             Err(error_from_status(status).context(MAY_HAVE_RUN))
@@ -207,7 +272,11 @@ fn updates<'a>(
         let request = connection.request(reapi::WaitExecutionRequest { name: name.to_owned() });
         let mut client = ExecutionClient::new(connection.channel.clone());
         let lost = |status: tonic::Status| match status.code() {
-            Code::NotFound => anyhow::anyhow!("the cluster no longer knows it, as after a restart"),
+            // A node that has just started may not have found the others yet.
+            Code::NotFound => {
+                CallError::Unavailable("the cluster no longer knows it, as after a restart".into())
+                    .into()
+            }
             _ => error_from_status(status),
         };
         let mut updates = client.wait_execution(request).await.map_err(lost)?.into_inner();
@@ -283,6 +352,7 @@ impl Printer {
             Code::FailedPrecondition if result.is_none() && !status.details.is_empty() => {
                 Ok(Ended::MissingInputs(status.message))
             }
+            Code::Unavailable if result.is_none() => Ok(Ended::NotStarted(status.message)),
             Code::DeadlineExceeded => Ok(Ended::TimedOut),
             // An earlier release takes the properties of a call for labels of workers.
             _ if status.message.contains(&format!("it has no {JOB} ")) => {

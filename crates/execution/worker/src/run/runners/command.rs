@@ -91,7 +91,7 @@ impl Call {
             tokio::select! {
                 status = sandbox.session.wait() => break Ok(status?),
                 Ok((connection, _)) = sandbox.listener.accept(), if connections.len() < MAX_CONNECTIONS => {
-                    connections.push(self.serve_unless_git(connection, Arc::clone(&on_build)));
+                    connections.push(self.serve_unless_git(connection, secrets, Arc::clone(&on_build)));
                     continue;
                 }
                 Some(of_git) = connections.next() => {
@@ -173,6 +173,7 @@ impl Call {
     async fn serve_unless_git(
         &self,
         connection: TcpStream,
+        secrets: &[String],
         on_build: OnBuild,
     ) -> Option<TcpStream> {
         // Four digits of a length, and the name of a service (gitprotocol-pack(5)).
@@ -180,7 +181,7 @@ impl Call {
         if connection.peek(&mut start).await.is_ok() && start.ends_with(b"git-") {
             return Some(connection);
         }
-        self.runners.proxy.serve(connection, &self.grant.token, on_build).await;
+        self.runners.proxy.serve(connection, &self.grant.token, secrets, on_build).await;
         None
     }
 
