@@ -4,7 +4,6 @@ import hashlib
 import json
 import re
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote
 
 import grpc
@@ -62,14 +61,13 @@ async def test_nothing_leads_another_identity_to_the_files_or_the_output(cluster
     await wait_until("the call has its row", lambda: has_rows(node, failed), 120)
     stub = operations_services.OperationsStub(cluster.client(node).channel)
 
-    async def listed(token: str, size: int = 0) -> Any:
-        return await stub.ListOperations(operations.ListOperationsRequest(page_size=size), metadata=[("x-build-key", token)])
-
+    request = operations.ListOperationsRequest
     with checkout.started("sh", "-c", "cat notes; echo; sleep 4321") as call:
         await call.line()
-        own = (await listed("bbb_dev")).operations
-        assert len(own) == len((await listed("bbb_ci")).operations) == 2
-        assert await listed("bbb_bob", 1) == operations.ListOperationsResponse()
+        own, of_admin = [(await stub.ListOperations(request(), metadata=[("x-build-key", it)])).operations for it in ("bbb_dev", "bbb_ci")]
+        assert len(own) == len(of_admin) == 2
+        # Not even the token of a next page names one.
+        assert await stub.ListOperations(request(page_size=1), metadata=[("x-build-key", "bbb_bob")]) == operations.ListOperationsResponse()
         for operation in own:
             with pytest.raises(grpc.aio.AioRpcError, match="NOT_FOUND"):
                 await stub.GetOperation(operations.GetOperationRequest(name=operation.name), metadata=[("x-build-key", "bbb_bob")])
@@ -150,24 +148,22 @@ async def test_files_go_only_to_a_server_that_the_user_has_chosen(cluster: Clust
     admin = checkout.environment | {"BBB_TOKEN": "bbb_ci"}
     invitation = (await run(BINARY, "token", "create", "dev/ann", "--invitation", env=admin)).stdout.strip()
     del checkout.environment["BBB_SERVER"]
-    # A login is for a host, so the other service has another name.
-    other_url = f"grpc://localhost:{other.port}"
 
     async def refusal(line: str) -> str:
-        checkout.write({".bazelrc": f"{line}={other_url}\n"})
+        checkout.write({".bazelrc": f"{line}={other.url}\n"})
         return (await checkout.run("true", code=OWN_FAILURE)).stderr
 
     for line in ("build:upstream --remote_executor", "build --remote_cache", "build --bes_backend"):
         assert "your files are not sent" in await refusal(line)
     await command(checkout, "login", invitation)
     assert f"your invitation is for {ours.url}" in await refusal("build --remote_executor")
-    checkout.write({".bazelrc": f"build:upstream --remote_cache={other_url}\n"})
+    checkout.write({".bazelrc": f"build:upstream --remote_cache={other.url}\n"})
     assert f"{loopback.HOST}:{ours.port}/i/" in (await checkout.run("true")).stderr
     assert "You are token:dev/ann" in (await command(checkout, "whoami")).stdout
     blob = f"/raw/sha256/{hashlib.sha256(NOTES.encode()).hexdigest()}/{len(NOTES)}"
     assert (await other.get(blob))[0] == 404
 
     await command(checkout, "logout")
-    checkout.write({".bazelrc": f"build --remote_executor={other_url}\n"})
+    checkout.write({".bazelrc": f"build --remote_executor={other.url}\n"})
     await checkout.run("true")
     assert (await other.get(blob))[0] == 200

@@ -118,7 +118,6 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     let image = args.image();
     let origin = server.host_and_origin()?.1;
     let bazelrc = setup.bazelrc(&checkout, &origin, &instance, image.as_deref(), &args.command);
-    let bazelrc = format!("{bazelrc}common --build_request_id={}\n", record.id());
     secrets.extend(record.headers(&checkout, &origin)?);
     let mut generated = checkout.git_files(&format!("{CHECKOUT}/.git"))?;
     generated.push((".bazelrc".into(), bazelrc.into()));

@@ -171,10 +171,10 @@ impl ServerArgs {
     pub(crate) fn or_inferred_for_files(self) -> anyhow::Result<Self> {
         let invited = StoredCredentials::invited_server();
         let found = self.or_inferred(None)?;
-        if !found.is_inferred() || found.stored_credentials()?.is_some() {
+        let address = found.address()?;
+        if !found.is_inferred() || found.has_login_for(&address)? {
             return Ok(found);
         }
-        let address = found.address()?;
         let why = match invited {
             Some(invited) => format!("your invitation is for {invited}"),
             None if Workspace::here().default_executor().is_some_and(|it| it.is_same(&address)) => {
@@ -193,11 +193,15 @@ impl ServerArgs {
         self.header.is_empty() && invited_server().is_some()
     }
 
+    /// A login is for a host, but an invitation has chosen only one of its ports.
     fn has_login_for(&self, server: &Address) -> anyhow::Result<bool> {
-        let server = Some(server.to_string());
-        let inferred = Self { server, source: ServerSource::Bazelrc, ..self.clone() };
-        // Flags for TLS that do not suit the server show that it is not meant.
-        Ok(inferred.address().is_ok() && inferred.stored_credentials()?.is_some())
+        let Some(login) = StoredCredentials::read(&server.host)? else { return Ok(false) };
+        Ok(match &login.invited {
+            Some(invited) => {
+                Address::of_bazel_flag(&invited.server).is_some_and(|it| it.is_same(server))
+            }
+            None => (server.is_tls || !login.needs_tls) && login.allows_port(server.port),
+        })
     }
 
     /// Checks that this client would accept a server with the PEM certificates in `chain`.

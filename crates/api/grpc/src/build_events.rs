@@ -5,6 +5,7 @@ use axum::{Router, body::Body, body::BodyDataStream, routing::post};
 use bbb_access::{Caller, Rights};
 use bbb_build_events::{Acks, Ingest, MessagePiece, Sender, StreamError};
 use bbb_reapi::Invalid;
+use bbb_rows::CALL_ID_HEADER;
 use bytes::{Buf as _, Bytes};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tonic::Status;
@@ -40,7 +41,9 @@ async fn publish_lifecycle_event(request: Request) -> Response {
 
 fn publish_stream(ingest: &Ingest, request: Request) -> Response {
     let sender = request.extensions().get().and_then(|caller| sender(caller, Rights::EVENTS));
-    let acks = ingest.receive(sender, event_pieces(request.into_body()).boxed());
+    let call = request.headers().get(CALL_ID_HEADER).and_then(|id| id.to_str().ok());
+    let call = call.map(str::to_owned);
+    let acks = ingest.receive_in_call(sender, call, event_pieces(request.into_body()).boxed());
     wire::streaming(acks.map_err(stream_status).map_ok(responses).try_flatten(), None)
 }
 

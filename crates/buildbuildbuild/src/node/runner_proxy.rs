@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use axum::{
     body::{Body as WholeBody, to_bytes},
-    http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header::AUTHORIZATION},
+    http::{
+        HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header::AUTHORIZATION,
+    },
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bbb_access::LOCAL_RUNNER_TOKEN;
@@ -17,6 +19,7 @@ use bbb_build_events::proto::OrderedEvent;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER};
+use bbb_rows::CALL_ID_HEADER;
 use bbb_sync::Budget;
 use bbb_telemetry::HAS_SECRETS_HEADER;
 use bbb_worker::{ClusterProxy, OnBuild};
@@ -107,6 +110,7 @@ impl ClusterProxy for RunnerProxy {
         &self,
         connection: TcpStream,
         token: &str,
+        call: &str,
         secrets: &[String],
         on_build: OnBuild,
     ) {
@@ -114,12 +118,14 @@ impl ClusterProxy for RunnerProxy {
         // Without it, small responses would only be late.
         let _ = connection.set_nodelay(true);
         let masker = EventMasker::new(secrets, &channel, &credential, &self.memory);
+        let call = HeaderValue::from_str(call).ok();
         let forward = service_fn(move |mut request: Request<Incoming>| {
             let headers = request.headers_mut();
             for name in OTHER_CREDENTIALS {
                 headers.remove(name);
             }
             headers.insert(AUTHORIZATION, credential.clone());
+            headers.extend(call.clone().map(|id| (HeaderName::from_static(CALL_ID_HEADER), id)));
             if masker.is_some() {
                 headers.insert(HAS_SECRETS_HEADER, HeaderValue::from_static("true"));
             }

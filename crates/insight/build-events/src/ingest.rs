@@ -69,13 +69,24 @@ impl Ingest {
         sender: Option<Sender>,
         requests: BoxStream<'static, Result<MessagePiece, StreamError>>,
     ) -> BoxStream<'static, Result<Acks, StreamError>> {
+        self.receive_in_call(sender, None, requests)
+    }
+
+    /// Like [`Self::receive`]. If a `call` of `run` has started the build, the call's id is stored
+    /// as the build id.
+    pub fn receive_in_call(
+        &self,
+        sender: Option<Sender>,
+        call: Option<String>,
+        requests: BoxStream<'static, Result<MessagePiece, StreamError>>,
+    ) -> BoxStream<'static, Result<Acks, StreamError>> {
         let (acks, mut responses) = mpsc::channel(MAX_UNREAD_ACKS);
         let ingest = self.clone();
         // As a task, the stream stores its last events even if the client is gone.
         self.tasks.spawn("build events", async move {
             lock(&ingest.context.stats).open_streams += 1;
             let reader = EventReader::new(requests, ingest.memory.clone());
-            let result = ingest.run(sender, reader, &acks).await;
+            let result = ingest.run(sender, call, reader, &acks).await;
             lock(&ingest.context.stats).open_streams -= 1;
             if let Err(error) = result {
                 ingest.tasks.stop().until_requested(acks.send(Err(error))).await;
@@ -92,13 +103,14 @@ impl Ingest {
     async fn run(
         &self,
         sender: Option<Sender>,
+        call: Option<String>,
         mut reader: EventReader,
         acks: &mpsc::Sender<Result<Acks, StreamError>>,
     ) -> Result<(), StreamError> {
         let stop = self.tasks.stop();
         let first = stop.until_requested(reader.next()).await.ok_or(StreamError::Stopping)?;
         let Some(first) = first? else { return Ok(()) };
-        let mut writer = ChunkWriter::new(&self.context, sender, first)?;
+        let mut writer = ChunkWriter::new(&self.context, sender, call, first)?;
         writer.check_sender().await?;
         loop {
             let ended = tokio::select! {

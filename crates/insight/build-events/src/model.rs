@@ -44,7 +44,7 @@ pub struct Build {
     /// Whether it is a call of the subcommand `run`. Its `command` and `patterns` are then a
     /// program and its arguments.
     pub is_call: bool,
-    /// Bazel's `--build_request_id`.
+    /// Bazel's `--build_request_id`, or the id of the call that has started the build.
     pub build_id: String,
     /// `--remote_instance_name`, or else `--bes_instance_name`.
     pub instance: String,

@@ -47,6 +47,10 @@ pub use recorder::{Recorder, RowReceiver};
 pub use run_id::{InvocationAttemptId, MAX_INVOCATION_ATTEMPTS, build_id_in};
 pub use tool_cache::ToolCacheRow;
 
+/// The header in which a runner's proxy names the call that has started a build. Its value replaces
+/// the build id of the events.
+pub const CALL_ID_HEADER: &str = "x-bbb-call";
+
 /// The header of `Execute` in which `run` says where a call comes from: form-encoded pairs with the
 /// keys of Bazel's `--build_metadata`, such as `BRANCH_NAME`.
 pub const CALL_ORIGIN_HEADER: &str = "x-bbb-origin";

@@ -68,7 +68,7 @@ impl CallRecord {
         Self { id, state: Mutex::new(State { call, ..State::default() }) }
     }
 
-    /// A UUID. It is the invocation id of the call, and the build id of a Bazel inside.
+    /// A UUID. It is the invocation id of the call.
     pub(super) fn id(&self) -> &str {
         &self.id
     }

@@ -52,11 +52,13 @@ const CHECK_CALLERS_EVERY: Duration = Duration::from_secs(3);
 #[dyn_async]
 pub trait ClusterProxy: Send + Sync + 'static {
     /// Passes the requests on `connection` to the cluster, with `token` as their only credential.
-    /// Tells `on_build` the invocation ids that they name, and masks `secrets` in build events.
+    /// Tells `on_build` the invocation ids that they name, masks `secrets` in build events,
+    /// and files those under the id of the `call`.
     async fn serve(
         &self,
         connection: TcpStream,
         token: &str,
+        call: &str,
         secrets: &[String],
         on_build: OnBuild,
     );

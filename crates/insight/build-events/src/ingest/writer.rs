@@ -80,6 +80,8 @@ pub(super) struct ChunkWriter<'a> {
     context: &'a WriterContext,
     key: BuildKey,
     stream: StreamId,
+    /// The one that is stored. Acknowledgements repeat the client's.
+    build_id: String,
     project_id: String,
     sender: Option<Sender>,
     redactor: Redactor,
@@ -110,13 +112,15 @@ impl<'a> ChunkWriter<'a> {
     pub(super) fn new(
         context: &'a WriterContext,
         sender: Option<Sender>,
+        call: Option<String>,
         first: ReceivedEvent,
     ) -> Result<Self, StreamError> {
         let stream = first.stream.clone();
         if stream.invocation_id.trim().is_empty() {
             return Err(StreamError::Invalid("stream_id.invocation_id is empty"));
         }
-        let ids = [&stream.invocation_id, &stream.build_id, &first.project_id];
+        let build_id = call.unwrap_or_else(|| stream.build_id.clone());
+        let ids = [&stream.invocation_id, &stream.build_id, &build_id, &first.project_id];
         if ids.iter().any(|id| id.len() > MAX_ID_BYTES) {
             return Err(StreamError::Invalid(
                 "an invocation, build or project id exceeds 256 bytes",
@@ -126,6 +130,7 @@ impl<'a> ChunkWriter<'a> {
             context,
             key: BuildKey::new(&stream.invocation_id),
             stream,
+            build_id,
             project_id: first.project_id.clone(),
             sender,
             redactor: Redactor::new(&context.redaction),
@@ -242,7 +247,7 @@ impl<'a> ChunkWriter<'a> {
 
     async fn store(&mut self, sequences: &Range<u64>, requests: Vec<Filtered>) -> io::Result<()> {
         let mut chunk = Chunk {
-            stream: Some(self.stream.clone()),
+            stream: Some(StreamId { build_id: self.build_id.clone(), ..self.stream.clone() }),
             project_id: self.project_id.clone(),
             received_ms: UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
             first_sequence: sequences.start,

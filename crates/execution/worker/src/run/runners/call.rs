@@ -206,6 +206,7 @@ impl Call {
         let (runners, id) = (Arc::clone(&self.runners), entry.id);
         let on_build: OnBuild =
             Arc::new(move |build| runners.update(id, |it| it.state.invocation = build));
+        let call = &*self.prepared.task().submission.invocation;
         let secrets = self.prepared.secret_values();
         // The command's access to the cluster ends when these are dropped.
         let mut connections = FuturesUnordered::new();
@@ -220,7 +221,7 @@ impl Call {
                 status = runner.session.wait() => break Ok(status.map_err(lost)?),
                 Ok((connection, _)) = runner.listener.accept(), if connections.len() < MAX_CONNECTIONS => {
                     let on_build = Arc::clone(&on_build);
-                    connections.push(self.runners.proxy.serve(connection, &self.grant.token, &secrets, on_build));
+                    connections.push(self.runners.proxy.serve(connection, &self.grant.token, call, &secrets, on_build));
                     continue;
                 }
                 Some(()) = connections.next() => continue,
