@@ -148,7 +148,6 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     let origin = server.host_and_origin()?.1;
     let bazelrc =
         setup.bazelrc(&checkout, &origin, &instance, args.image().as_deref(), &args.command);
-    let bazelrc = format!("{bazelrc}common --build_request_id={}\n", record.id());
     headers.extend(record.headers(&checkout, &origin)?);
     let mut generated = repository::git_files(&checkout, &listing, &files)?;
     generated.push((".bazelrc".into(), bazelrc.into()));

@@ -181,7 +181,8 @@ impl Call {
         if connection.peek(&mut start).await.is_ok() && start.ends_with(b"git-") {
             return Some(connection);
         }
-        self.runners.proxy.serve(connection, &self.grant.token, secrets, on_build).await;
+        let id = &self.prepared.task().submission.invocation;
+        self.runners.proxy.serve(connection, &self.grant.token, id, secrets, on_build).await;
         None
     }
 
