@@ -1,6 +1,8 @@
 """Git checkouts that call the subcommand `run`, and build tools that runners can see."""
 
 import asyncio
+import copy
+import json
 import os
 import re
 import shlex
@@ -10,11 +12,16 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from .loopback import CHECKOUT
+from .node import Node
 from .processes import Finished, run
 from .settings import BINARY, CLIENTS
+from .tasks import wait_until
 
 COLD_START = "cold start in a new runner"
+LOST_RUNNER = "the files of its earlier steps are gone"
 OWN_FAILURE = 125
+# With this in its environment, a node holds a runner for its job for three seconds.
+SHORT_HOLD = {"BBB_TEST_TIMEOUT_SPEEDUP": "100"}
 # Starts a process that outlives its command.
 DAEMON = "setsid sleep 4321 >/dev/null 2>&1 & until pgrep -fx 'sleep 4321' >/dev/null; do :; done;"
 
@@ -30,6 +37,14 @@ class Checkout:
         self.git("init", "--quiet", "--initial-branch=main")
         self.write(files or {"file": "1\n"})
         self.commit()
+
+    def clone(self, folder: Path, *flags: str, job: str = "") -> "Checkout":
+        """A clone of the same repository, as the CI job `job` has it."""
+        self.git("clone", "--quiet", *flags, f"file://{self.folder}", str(folder))
+        clone = copy.copy(self)
+        clone.folder, clone.environment = folder, self.environment | ({"BBB_JOB": job} if job else {})
+        clone.git("remote", "set-url", "origin", "https://example.com/team/app")
+        return clone
 
     def git(self, *words: str) -> str:
         settings = ["user.name=Ann", "user.email=ann@example.com", "protocol.file.allow=always", "gc.auto=0"]
@@ -50,6 +65,10 @@ class Checkout:
 
     async def shell(self, script: str, *flags: str, code: int | None = 0) -> Finished:
         return await self.run(*flags, "--", "sh", "-ec", script, code=code)
+
+    async def here(self, script: str, code: int | None = 0) -> Finished:
+        """Runs a script on this machine, in which `$RUN` is the subcommand."""
+        return await run("bash", "-c", script, code=code, cwd=self.folder, env=self.environment | {"RUN": f"{self.binary} run"})
 
     @contextmanager
     def started(self, *words: str) -> Iterator["RunningCall"]:
@@ -77,6 +96,18 @@ class RunningCall:
         return Finished(self.process.returncode, stdout, stderr)
 
 
+def notices(call: Finished) -> str:
+    """Its stderr without the line of its link."""
+    return re.sub(r"buildbuildbuild: this call is \S+\n", "", call.stderr)
+
+
+async def until_no_runner_is_held(node: Node) -> None:
+    async def are_free() -> bool:
+        return not any(it["held"] or it["busy"] for it in json.loads((await node.get("/status.json"))[1])["runners"])
+
+    await wait_until("no runner is held", are_free, 60)
+
+
 def show(source: Path, target: Path) -> Path:
     """Copies a tool to where a node can show it with --sandbox_folder, by hard links if that works."""
     if subprocess.run(["cp", "-al", source.resolve(), target], capture_output=True).returncode:
@@ -98,8 +129,8 @@ def show_bazel(tools: Path) -> None:
     script = ["#!/bin/sh"]
     # The Bazel of conda-forge comes unpacked, and must be able to write there. Its helpers find their libraries by a relative path.
     if unpacked := startup.pop("--install_base", None):
-        copy = f'mkdir -p "$HOME/share/bazel/install"; ln -s {bazel}/lib "$HOME/lib"; cp -a {shlex.quote(unpacked)} "$base"'
-        script += ['base=$HOME/share/bazel/install/copy', f'[ -d "$base" ] || {{ {copy}; }}', 'set -- --install_base="$base" "$@"']
+        unpack = f'mkdir -p "${{base%/*}}"; ln -s {bazel}/lib "$HOME/.cache/lib"; cp -a {shlex.quote(unpacked)} "$base"'
+        script += ["base=$HOME/.cache/share/bazel/install/copy", f'[ -d "$base" ] || {{ {unpack}; }}', 'set -- --install_base="$base" "$@"']
     flags += [f"{name}={value}" for name, value in startup.items()]
     script.append(f'LD_LIBRARY_PATH={bazel}/lib exec {shlex.join([f"{bazel}/bazel", *flags])} "$@"')
     (tools / "bin").mkdir(exist_ok=True)

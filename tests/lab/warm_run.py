@@ -7,12 +7,13 @@ import statistics
 import subprocess
 import tempfile
 import time
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from . import tasks
 from .node import Node
 from .processes import run
-from .runners import Checkout, show_bazel
+from .runners import SHORT_HOLD, Checkout, show_bazel, until_no_runner_is_held
 from .settings import CLIENTS
 
 EDITED = "absl/numeric/int128.cc"
@@ -64,27 +65,45 @@ async def abseil(node: Node, folder: Path, tools: Path) -> None:
     call: list[str | Path] = [node.binary, "run", f"--env=PATH={path}", "--"]
     edit()
     first_s = await until_compile(mark, *call, *build, cwd=checkout.folder, env=checkout.environment)
-    warm_s = []
-    for _ in range(ROUNDS):
+
+    async def after_edit() -> float:
         edit()
-        warm_s.append(await until_compile(mark, *call, *build, cwd=checkout.folder, env=checkout.environment))
+        return await until_compile(mark, *call, *build, cwd=checkout.folder, env=checkout.environment)
+
+    warm_s = [await after_edit() for _ in range(ROUNDS)]
+    next_job_s = await as_next_jobs(node, checkout, after_edit)
     print("From an edit of one line in Abseil to the start of its remote compile:")
     print(f"  a cold Bazel on the client  {cold_s:6.2f} s\n  run, in a new runner        {first_s:6.2f} s")
-    print(f"  run, in a warm runner       {summary(warm_s)}", flush=True)
+    print(f"  run, in a warm runner       {summary(warm_s)}\n  run, as the next job        {summary(next_job_s)}", flush=True)
 
 
 async def unchanged(node: Node, folder: Path, files: int) -> None:
     texts = {f"{number // 2000}/{number // 20}/file-{number}.txt": f"{number}\n" for number in range(files)}
     checkout = Checkout(folder / "large", node.url, texts, node.binary)
-    seconds = []
-    for number in range(ROUNDS + 2):
+
+    async def call() -> float:
         began = time.monotonic()
         await checkout.run("true")
-        seconds.append(time.monotonic() - began)
+        return time.monotonic() - began
+
+    seconds = []
+    for number in range(ROUNDS + 2):
+        seconds.append(await call())
         # The client trusts the time of a file only once it is some seconds old.
         await asyncio.sleep(3 if number == 0 else 0)
     print(f"run -- true in a checkout of {files:,} files:\n  the first call              {seconds[0]:6.2f} s")
-    print(f"  unchanged                   {summary(seconds[2:])}", flush=True)
+    print(f"  unchanged                   {summary(seconds[2:])}")
+    print(f"  as the next job             {summary(await as_next_jobs(node, checkout, call))}", flush=True)
+
+
+async def as_next_jobs(node: Node, checkout: Checkout, measure: Callable[[], Awaitable[float]]) -> list[float]:
+    """Measures the first calls of jobs that take the runner over."""
+    seconds = []
+    for job in range(ROUNDS):
+        await until_no_runner_is_held(node)
+        checkout.environment["BBB_JOB"] = str(job)
+        seconds.append(await measure())
+    return seconds
 
 
 def summary(seconds: list[float]) -> str:
@@ -104,6 +123,7 @@ async def main() -> None:
     tools.mkdir()
     show_bazel(tools)
     node = Node(options.binary.resolve(), folder / "node", 2, [f"--sandbox_folder={tools}", "--cache_size=16GiB", "--memory=2GiB"], "true")
+    node.environment |= SHORT_HOLD
     try:
         await node.start()
         if "abseil" in options.parts:

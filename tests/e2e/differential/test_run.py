@@ -6,87 +6,27 @@ import random
 import shlex
 import shutil
 import signal
-import subprocess
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from lab.cluster import Cluster
 from lab.processes import run
-from lab.runners import COLD_START, Checkout, show, show_bazel
-from lab.settings import CLIENTS, rounds
+from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held
+from lab.settings import rounds
 
-pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns, pytest.mark.tools("bazel", "cmake", "ninja", "network")]
+from .programs import PARTS, TOOLS, show_tool
 
-PARTS = ("a", "b", "c")
-MAIN_C = '#include <stdio.h>\nint a(void), b(void), c(void);\nint main(void) { return printf("%d %d %d\\n", a(), b(), c()) < 0; }\n'
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns, pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit", "network")]
 
-
-@dataclass
-class Tool:
-    """A program of three parts, each of which returns a digit, and a script that builds and runs it."""
-
-    files: dict[str, str]
-    part_path: str
-    part_text: str
-    script: str
-
-    def part(self, name: str, value: str) -> dict[str, str]:
-        return {self.part_path.format(name): self.part_text.format(name, value)}
-
-
-C_PART = ("{}.c", "int {}(void) {{ return {}; }}\n")
-TOOLS = {
-    "bazel": Tool(
-        {
-            "MODULE.bazel": 'bazel_dep(name = "rules_cc")\n',
-            "BUILD": 'load("@rules_cc//cc:defs.bzl", "cc_binary")\ncc_binary(name = "app", srcs = glob(["*.c"]))\n',
-            "main.c": MAIN_C,
-        },
-        *C_PART,
-        "bazel build //:app && bazel-bin/app",
-    ),
-    "cargo": Tool(
-        {
-            "Cargo.toml": '[package]\nname = "app"\nedition = "2021"\n[workspace]\n',
-            "src/main.rs": 'mod a; mod b; mod c;\nfn main() { println!("{} {} {}", a::a(), b::b(), c::c()); }\n',
-        },
-        "src/{}.rs",
-        "pub fn {}() -> u8 {{ {} }}\n",
-        "cargo run --offline --quiet",
-    ),
-    "cmake": Tool(
-        {
-            "CMakeLists.txt": "cmake_minimum_required(VERSION 3.20)\nproject(app C)\n"
-            "file(GLOB all CONFIGURE_DEPENDS *.c)\nadd_executable(app ${all})\n",
-            "main.c": MAIN_C,
-        },
-        *C_PART,
-        "cmake -G Ninja -B out >&2 && ninja -C out >&2 && out/app",
-    ),
-}
 STEPS = ("edit", "commit", "branch", "switch", "revert", "break", "delete", "rapid", "interrupt", "restart")
-
-
-def show_tool(name: str, tools: Path) -> str:
-    """Returns the PATH with which the tool works, here and in a runner."""
-    if name == "bazel":
-        show_bazel(tools)
-        folders = [tools]
-    elif name == "cargo":
-        folders = [show(Path(subprocess.check_output(["rustc", "--print", "sysroot"], text=True).strip()), tools / "rust")]
-    else:
-        folders = [show(CLIENTS / it, tools / it) for it in ("cmake", "ninja")]
-    return ":".join([*(f"{folder}/bin" for folder in folders), "/usr/bin", "/bin"])
 
 
 @pytest.mark.parametrize("name", TOOLS)
 async def test_a_runner_gives_what_a_fresh_checkout_gives(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:
     tool, path = TOOLS[name], show_tool(name, gates)
     node = await cluster.add_node(2, f"--sandbox_folder={gates}")
-    files = tool.files | {".gitignore": "/bazel-*\n/target\n/Cargo.lock\n/out\n"}
-    checkout = Checkout(work / "checkout", node.url, files | {key: text for part in PARTS for key, text in tool.part(part, "0").items()})
+    checkout = Checkout(work / "checkout", node.url, tool.first_files())
     branches = ["main"]
     verdicts = set()
 
@@ -97,7 +37,7 @@ async def test_a_runner_gives_what_a_fresh_checkout_gives(cluster: Cluster, work
     async def fresh() -> tuple[int, str]:
         folder, home = work / "fresh", work / "home"
         shutil.rmtree(folder, ignore_errors=True)
-        shutil.copytree(checkout.folder, folder, ignore=shutil.ignore_patterns(".git"))
+        shutil.copytree(checkout.folder, folder, symlinks=True)
         home.mkdir(exist_ok=True)
         # Bazel keeps its state outside the checkout. `clean` drops its outputs and all that its server has analysed.
         script = f"bazel clean; {tool.script}" if name == "bazel" else tool.script
@@ -158,3 +98,54 @@ async def test_a_runner_gives_what_a_fresh_checkout_gives(cluster: Cluster, work
                 await node.start()
         await compare(step, is_cold=step == "restart")
     assert verdicts == {True, False}
+
+
+@pytest.mark.parametrize("name", TOOLS)
+async def test_two_jobs_at_once_give_the_verdicts_of_fresh_clones(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:
+    tool, path = TOOLS[name], show_tool(name, gates)
+    cluster.environment |= SHORT_HOLD
+    node = await cluster.add_node(2, f"--sandbox_folder={gates}")
+    origin = Checkout(work / "origin", node.url, tool.first_files())
+    home = work / "home"
+    home.mkdir()
+    verdicts, cold_starts = set(), 0
+
+    def commit(change: str, number: int) -> Checkout:
+        for part in PARTS:
+            origin.write(tool.part(part, random.choice("123456")))
+        if change == "delete":
+            (origin.folder / tool.part_path.format(random.choice(PARTS))).unlink()
+        elif change != "mend":
+            origin.write(tool.part(random.choice(PARTS), change))
+        origin.commit()
+        return origin.clone(work / f"job-{number}", job=str(number))
+
+    async def in_runner(job: Checkout) -> list[tuple[int, str]]:
+        nonlocal cold_starts
+        # As in CI, the second step runs only if the first has passed.
+        ended = [await job.shell(tool.build, f"--env=PATH={path}", code=None)]
+        if ended[0].code == 0:
+            ended.append(await job.shell(tool.test, f"--env=PATH={path}", code=None))
+        cold_starts += COLD_START in ended[0].stderr
+        return [(it.code, it.stdout) for it in ended]
+
+    async def in_fresh_clone(job: Checkout) -> list[tuple[int, str]]:
+        folder = work / "fresh"
+        shutil.rmtree(folder, ignore_errors=True)
+        job.clone(folder)
+        environment = {"PATH": path, "HOME": str(home), "USER": "ann"}
+        build = f"bazel clean; {tool.build}" if name == "bazel" else tool.build
+        ended = [await run("sh", "-c", build, code=None, cwd=folder, env=environment)]
+        if ended[0].code == 0:
+            ended.append(await run("sh", "-c", tool.test, code=None, cwd=folder, env=environment))
+        return [(it.code, it.stdout) for it in ended]
+
+    changes = ["mend", "?", "mend", "delete", "7", "mend"] * (rounds(6) // 6 or 1)
+    later = random.sample(changes, len(changes))
+    for number, pair in enumerate(zip(["mend", *changes], ["mend", *later], strict=True)):
+        jobs = [commit(change, 2 * number + index) for index, change in enumerate(pair)]
+        await until_no_runner_is_held(node)
+        for job, steps in zip(jobs, await asyncio.gather(*map(in_runner, jobs)), strict=True):
+            assert steps == await in_fresh_clone(job), f"{job.folder.name} of {pair}"
+            verdicts.add(steps[-1][0] == 0)
+    assert (verdicts, cold_starts) == ({True, False}, 2)

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from lab.call_pages import id_of
 from lab.cluster import Cluster
 from lab.machine import add_programs
 from lab.manual import printed
-from lab.processes import bind, run
+from lab.processes import Finished, bind, run
 from lab.registry import running_registry
 from lab.runners import COLD_START, Checkout, example, show_bazel
 from lab.settings import BINARY, CLIENTS
@@ -39,7 +40,7 @@ async def test_bazel_uses_a_cluster_of_one_slot_without_any_edit(cluster: Cluste
 
     first = await test()
     assert COLD_START in first and re.search(r"processes: .*\d+ remote\.", first), first
-    [build] = set(re.findall(rf"http://127.0.0.1:{node.port}/i/([\w-]+)", first))
+    [build] = set(re.findall(rf"results to: http://127.0.0.1:{node.port}/i/([\w-]+)", first))
     page = (await node.get(f"/i/{build}"))[1].decode()
     assert all(text in page for text in ("topic", "example.com/acme/primes", checkout.git("rev-parse", "HEAD")[:7], "ann"))
     assert f'href="/i/{build}"' in (await node.get("/nodes"))[1].decode()
@@ -53,20 +54,20 @@ async def test_bazel_uses_a_cluster_of_one_slot_without_any_edit(cluster: Cluste
     each = printed(f"{PAGE}#read-a-failure").splitlines()
     failed, report, log = [await run("sh", "-c", line, code=None, cwd=checkout.folder, env=checkout.environment) for line in each]
     assert (failed.code, report.code, log.code) == (3, 0, 0), report.output + log.output
-    assert "the latest build of topic" in report.stderr and report.stdout.startswith("## Failed") and "//:primes_test" in report.stdout
+    assert f" is {id_of(failed)}" in report.stderr and report.stdout.startswith("## Failed") and "//:primes_test" in report.stdout
     assert log.stdout.endswith("".join(f"line {number}\n" for number in range(9999)))
 
-    async def shell(line: str, token: str = "bbb_ci") -> str:
-        return (await run("sh", "-c", line, code=None, cwd=checkout.folder, env=checkout.environment | {"BBB_TOKEN": token})).output
+    async def shell(line: str, token: str = "bbb_ci") -> Finished:
+        return await run("sh", "-c", line, code=None, cwd=checkout.folder, env=checkout.environment | {"BBB_TOKEN": token})
 
     checkout.git("restore", "primes_test.c")
     for typo in ("--tset", "--config=nope", "//:nope"):
         await test()
-        [failed_early] = set(re.findall(r"/i/([\w-]+)", await shell(f"buildbuildbuild run -- bazel test {typo} //...")))
-        said = await shell("buildbuildbuild report --wait=0s")
+        failed_early = id_of(await shell(f"buildbuildbuild run -- bazel test {typo} //..."))
+        said = (await shell("buildbuildbuild report --wait=0s")).output
         assert f" is {failed_early}" in said and "## Passed" not in said, said
     await shell("buildbuildbuild run -- bazel test //:primes_test", "bbb_dev")
-    said = await shell("buildbuildbuild report")
+    said = (await shell("buildbuildbuild report")).output
     assert f"your latest build of topic is {failed_early}" in said and "by token:dev/1" in said, said
 
 

@@ -10,7 +10,7 @@ import pytest
 from lab.cluster import Cluster
 from lab.node import Node
 from lab.processes import run
-from lab.runners import COLD_START, OWN_FAILURE, Checkout
+from lab.runners import COLD_START, OWN_FAILURE, Checkout, notices
 from lab.settings import TRIAL
 
 LIST = "find . -name .git -prune -o ! -type d -printf '%P %y %m %l\\n' | sort"
@@ -54,7 +54,8 @@ async def test_keeps_what_the_command_made_and_undoes_its_edits(checkout: Checko
         checkout.write({"back": text})
         later = await checkout.shell(f"{times}; cat back; ls target/made ~/cached >/dev/null; kill -0 $(cat ~/pid); test ! -e old")
         *stamps, content = later.stdout.split()
-        assert (content, later.stderr) == (text, "")
+        undone = "buildbuildbuild: undid an earlier command's change of ~/checkout/edited and 1 more\n"
+        assert (content, notices(later)) == (text, undone if text == "2" else "")
         seen.append(stamps)
     assert len({same for same, _ in seen}) == 1
     # Even a tool that compares whole seconds sees each edit.
@@ -62,29 +63,6 @@ async def test_keeps_what_the_command_made_and_undoes_its_edits(checkout: Checko
     assert first_second < second < third
     assert (await checkout.run("cat", "edited", "removed")).stdout == "sentsent"
     assert COLD_START in (await checkout.shell("test ! -e target -a ! -e ~/cached", "--fresh")).stderr
-
-
-async def test_git_knows_the_commit_the_branch_and_the_remote(checkout: Checkout) -> None:
-    checkout.git("remote", "add", "origin", "https://ann:password@example.com/acme/app.git")
-    ask = "git rev-parse HEAD; git rev-parse --abbrev-ref HEAD; git log -1 --format=%s; git remote get-url origin"
-    for switch, branch in ((["-c", "topic/one"], "topic/one"), (["--detach"], "HEAD")):
-        checkout.git("switch", "--quiet", *switch)
-        checkout.commit()
-        said = (await checkout.shell(ask)).stdout.split()
-        assert said == [checkout.git("rev-parse", "HEAD"), branch, "Edit", "https://example.com/acme/app"]
-
-
-async def test_a_check_with_git_passes_only_if_it_does_here(checkout: Checkout) -> None:
-    checkout.write({"untracked": ""})
-    assert (await checkout.run("git", "ls-files")).stdout == "file\n"
-    assert (await checkout.shell("echo 2 >file; git diff --exit-code", code=None)).code != 0
-    await checkout.shell("git update-index --refresh; git diff --exit-code")
-    await checkout.shell("echo 2 >file; git update-index --refresh", code=1)
-    for name in ("link", "twin"):
-        (checkout.folder / name).symlink_to("file")
-    checkout.commit()
-    await checkout.shell("git update-index --refresh")
-    await checkout.shell("ln -sf other link; git update-index --refresh", code=1)
 
 
 async def test_an_output_that_git_does_not_ignore_is_never_stale(checkout: Checkout) -> None:
@@ -114,13 +92,23 @@ async def test_an_output_keeps_an_edit_that_was_saved_meanwhile(cluster: Cluster
         assert (await call.end()).code == 0
     assert [(checkout.folder / "src" / name).read_text() for name in ("mine", "formatted")] == ["edit", "new"]
 
+    (gates / "open").unlink()
+    checkout.write({".gitignore": "/src/ignored\n", "src/ignored": "old"})
+    with checkout.started("--output=src", "sh", "-c", f"for it in mine ignored other; do printf theirs >src/$it; done; {script}") as call:
+        assert await call.line() == "live\n"
+        checkout.write({"src/mine": "second edit", "src/ignored": "edit"})
+        (gates / "open").touch()
+        ended = await call.end()
+    assert ended.code == OWN_FAILURE and "src/mine was not fetched, because it has changed here" in ended.stderr
+    assert [(checkout.folder / "src" / name).read_text() for name in ("mine", "ignored", "other")] == ["second edit", "edit", "theirs"]
+
 
 async def test_streams_exit_codes_variables_and_outputs(checkout: Checkout) -> None:
     checkout.binary = TRIAL / "bbb"
     await checkout.run("true")
     checkout.environment["OWN"] = "mine"
     ended = await checkout.shell('seq 400000; echo "$OWN $SET" >&2; exit 7', "--env=OWN", "--env=SET=a=b", code=7)
-    assert (ended.stdout, ended.stderr) == ("".join(f"{number}\n" for number in range(1, 400001)), "mine a=b\n")
+    assert (ended.stdout, notices(ended)) == ("".join(f"{number}\n" for number in range(1, 400001)), "mine a=b\n")
     assert (await checkout.shell("echo x >>~/count; wc -l <~/count")).stdout == "1\n"
     assert (await checkout.shell("echo x >>~/count; wc -l <~/count")).stdout == "2\n"
 
@@ -143,7 +131,7 @@ async def test_ctrl_c_reaches_the_command_and_the_runner_stays(checkout: Checkou
         call.process.send_signal(signal.SIGINT)
         ended = await call.end()
     assert (ended.code, ended.stdout) == (130, "caught\n")
-    assert (await checkout.run("test", "-e", "/build/mark")).stderr == ""
+    assert notices(await checkout.run("test", "-e", "/build/mark")) == ""
 
 
 async def test_bad_input_is_refused_before_any_request(work: Path) -> None:
@@ -166,7 +154,7 @@ async def test_a_call_finds_its_runner_and_is_never_repeated(cluster: Cluster, w
     first = (await checkout.run("true")).stderr
     [holder] = [worker for worker in workers if f"on {worker.name}" in first]
     for _ in range(4):
-        assert (await checkout.run("true")).stderr == ""
+        assert notices(await checkout.run("true")) == ""
     with checkout.started("sh", "-c", "echo begun; sleep 1000") as call:
         await call.line()
         holder.kill()

@@ -10,7 +10,7 @@ from pathlib import Path
 from lab.actions import Action
 from lab.cluster import Cluster
 from lab.node import Node
-from lab.runners import COLD_START, DAEMON, Checkout, show
+from lab.runners import COLD_START, DAEMON, OWN_FAILURE, SHORT_HOLD, Checkout, show
 from lab.settings import BINARY, by_length
 from lab.tasks import wait_until
 
@@ -36,7 +36,11 @@ async def test_ten_calls_that_wait_for_actions_end_on_two_slots(cluster: Cluster
     assert 1 <= sum(COLD_START in it.stderr for it in ended) <= 2
 
 
-async def test_many_calls_leave_nothing_beyond_the_limits(checkout: Checkout, node: Node) -> None:
+async def test_many_calls_leave_nothing_beyond_the_limits(cluster: Cluster, work: Path) -> None:
+    cluster.environment |= SHORT_HOLD
+    node = await cluster.add_node(1)
+    checkout = Checkout(work / "checkout", node.url)
+
     def leftovers() -> tuple[int, int, int]:
         return len(os.listdir(f"/proc/{node.pid}/fd")), len(Path(f"/proc/{node.pid}/mounts").read_text().splitlines()), daemons()
 
@@ -54,7 +58,8 @@ async def test_many_calls_leave_nothing_beyond_the_limits(checkout: Checkout, no
     await fill(by_length(100, 1000))
     await wait_until("the node holds no more than before", lambda: leftovers() <= (descriptors, mounts, MAX_IDLE_RUNNERS), 60)
     await wait_until("their folders are gone", lambda: len(list(node.cache.glob("actions/*/root/started"))) == MAX_IDLE_RUNNERS, 60)
-    assert leftovers()[1] == mounts and len(await runners(node)) == MAX_IDLE_RUNNERS
+    await wait_until("only those are listed", lambda: has_runners(node, MAX_IDLE_RUNNERS), 60)
+    assert leftovers()[1] == mounts
     # Idle runners hold up no drain.
     await node.stop(timeout_s=60)
     assert daemons() == 0 and not list(node.cache.glob("actions/*/root/started"))
@@ -69,6 +74,19 @@ async def test_idle_runners_count_against_the_cache_size(cluster: Cluster, work:
     await wait_until("a runner is evicted", lambda: has_runners(node, 2), 60)
     await wait_until("its files are gone", lambda: len(list(node.cache.glob("actions/*/root/large"))) == 2, 60)
     assert COLD_START not in (await checkout.shell("test -s ~/large")).stderr
+
+
+async def test_a_limit_that_ends_a_call_is_named(cluster: Cluster, work: Path) -> None:
+    checkout = Checkout(work / "checkout", (await cluster.add_node(1, "--cache_size=256MiB")).url)
+    printed = await checkout.here("$RUN sh -c 'yes | head -c 80M' >/dev/null", code=OWN_FAILURE)
+    assert "printed more than 64 MiB" in printed.stderr
+    written = await checkout.shell("head -c 200M /dev/urandom >large; sleep 600", code=OWN_FAILURE)
+    assert "--cache_size" in written.stderr
+
+
+async def test_a_runner_that_cannot_start_a_command_is_replaced(checkout: Checkout) -> None:
+    await checkout.run("perl", "-e", "while (defined(my $pid = fork)) { exec 'sleep', 600 unless $pid }")
+    await checkout.run("true")
 
 
 async def test_an_idle_runner_gives_its_memory_to_an_action(checkout: Checkout, cluster: Cluster, node: Node) -> None:

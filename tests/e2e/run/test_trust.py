@@ -36,14 +36,18 @@ async def test_identities_and_scopes_see_nothing_of_each_other(cluster: Cluster,
     assert "lacks the right run" in (await checkout.run("true", code=OWN_FAILURE)).stderr
 
 
-async def test_a_secret_is_masked_and_stays_with_the_calls_that_have_it(checkout: Checkout) -> None:
+async def test_a_secret_is_masked_and_stays_with_its_job(checkout: Checkout, work: Path) -> None:
     checkout.environment["KEY"] = "first-secret-value"
     assert (await checkout.shell(f'echo "$KEY" | tee ~/kept; {DAEMON}', "--secret=KEY")).stdout == "***\n"
     assert (await checkout.shell("cat ~/kept", "--secret=KEY")).stdout == "***\n"
-    search = "cat ~/kept /proc/*/environ 2>/dev/null || true"
-    assert "first-secret" not in (await checkout.shell(search)).stdout
-    checkout.environment["KEY"] = "second-secret-value"
-    assert "first-secret" not in (await checkout.shell(search, "--secret=KEY")).stdout
+    assert (await checkout.shell("cat ~/kept")).stdout == "***\n"
+
+    first, guesser = (checkout.clone(work / name, job="7") for name in ("first", "guesser"))
+    await first.shell('echo "$KEY" >~/kept', "--secret=KEY")
+    await guesser.shell("test ! -e ~/kept")
+    guesser.environment["KEY"] = "second-secret-value"
+    await guesser.shell("test ! -e ~/kept", "--secret=KEY")
+    assert (await first.shell("cat ~/kept")).stdout == "***\n"
 
 
 async def test_the_network_needs_its_right(cluster: Cluster, policy: Path, work: Path) -> None:
@@ -51,7 +55,7 @@ async def test_the_network_needs_its_right(cluster: Cluster, policy: Path, work:
     checkout = Checkout(work / "checkout", node.url)
     fetch = ["curl", "--silent", "--max-time", "60", f"http://198.19.255.2:{node.port}/healthz"]
     checkout.environment["BBB_TOKEN"] = "bbb_dev"
-    assert "without the network: you lack the right network" in (await checkout.run(*fetch, code=7)).stderr
+    assert "without the network: you lack the permission `network`" in (await checkout.run(*fetch, code=7)).stderr
     checkout.environment["BBB_TOKEN"] = "bbb_ci"
     await checkout.run(*fetch)
 

@@ -47,7 +47,7 @@ use prost::Message as _;
 
 pub use self::listing::any_git_listing;
 use self::{
-    bazel::{BazelSetup, EMPTY_HELPER},
+    bazel::BazelSetup,
     call::{Call, Ended},
     digests::KnownDigests,
     git::Checkout,
@@ -151,7 +151,7 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     headers.extend(record.headers(&checkout, &origin)?);
     let mut generated = repository::git_files(&checkout, &listing, &files)?;
     generated.push((".bazelrc".into(), bazelrc.into()));
-    generated.push((EMPTY_HELPER.0.into(), EMPTY_HELPER.1.into()));
+    generated.extend(setup.empty_helpers());
     let tree = InputTree::new(&checkout, &files, generated)?;
     let command = args.encoded_command(&checkout)?;
     let cas = RemoteCas { connection: server.connect().await?, instance };
@@ -319,15 +319,19 @@ impl Args {
                  Bazelisk as tools/bazelisk and run that",
             );
         }
-        for name in &missing {
-            warn(&format!("--output={name} was not fetched: the command has left nothing there"));
-        }
-        for path in &edited {
-            let path = Printable(path);
-            warn(&format!("{path} was not fetched, because it has changed here during the call"));
-        }
-        let has_all = missing.is_empty() && edited.is_empty();
-        Ok(if result.exit_code == 0 && !has_all { OWN_FAILURE } else { result.exit_code })
+        let missing = missing.iter().map(|name| {
+            format!("--output={name} was not fetched: the command has left nothing there")
+        });
+        let edited = edited.iter().map(|path| {
+            format!(
+                "{} was not fetched, because it has changed here during the call",
+                Printable(path)
+            )
+        });
+        let problems = Vec::from_iter(missing.chain(edited));
+        anyhow::ensure!(problems.is_empty() || result.exit_code != 0, problems.join("\n"));
+        problems.iter().for_each(|text| warn(text));
+        Ok(result.exit_code)
     }
 }
 

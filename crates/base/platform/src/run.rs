@@ -38,6 +38,9 @@ pub const JOBS: (&str, &str) = ("bbb-jobs", "on");
 /// Where a command sees the input root of its call, which is also its home folder.
 pub const HOME: &str = "/build";
 
+/// If the input root has this folder, it comes last on the command's `PATH`.
+pub const STAND_INS: &str = ".bbb-stand-ins";
+
 /// The port on a runner's loopback interface that leads to the cluster during a call.
 pub const CLUSTER_PORT: u16 = 64998;
 

@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use bbb_digest::InstanceName;
 use bbb_platform::{
     names::{ARCH, IMAGE, POOL},
-    run::{CLUSTER_PORT, HOME},
+    run::{CLUSTER_PORT, HOME, STAND_INS},
 };
 use bbb_textfile::{BazelrcLine, Starlark};
 
@@ -35,8 +35,12 @@ const SERVER_FLAGS: [&str; 5] = [
 /// The two names of the flag, of which older versions of Bazel know only the second.
 const HELPER_FLAGS: [&str; 2] = ["credential_helper", "experimental_credential_helper"];
 
-/// A credential helper in the runner's home for its port to the cluster, which needs no credential.
-pub(super) const EMPTY_HELPER: (&str, &str) = (".bbb-no-credential", "#!/bin/sh\necho '{}'\n");
+/// A credential helper that has no credential, and its name in the runner's home.
+const EMPTY_HELPER: &str = r#"#!/bin/sh
+[ "$1" = get ] || { echo "${0##*/} is not installed in the runner" >&2; exit 127; }
+echo '{}'
+"#;
+const EMPTY_HELPER_NAME: &str = ".bbb-no-credential";
 
 /// The properties of `setup`'s platform that choose the runner's image and worker.
 const INHERITED_PROPERTIES: [&str; 3] = [IMAGE, POOL, ARCH];
@@ -60,7 +64,9 @@ impl BazelSetup {
             relative.and_then(|path| files.as_git_entry(path)).is_some()
         };
         let is_read = |path: &Path| {
-            if !is_sent(path) && path.is_file() {
+            // The runner's own `.bazelrc` replaces what the file of `init` says.
+            let is_of_init = || path.with_file_name("admin.env").exists();
+            if !is_sent(path) && path.is_file() && !is_of_init() {
                 let name = path.strip_prefix(root).unwrap_or(path).display();
                 warn(&format!("{name} is not sent, so a Bazel in the runner lacks its options"));
             }
@@ -150,6 +156,22 @@ impl BazelSetup {
         text
     }
 
+    /// The empty credential helpers, by their paths in the input root. One is for the port to the
+    /// cluster. Others stand in for the workspace's helpers, because Bazel fails unless it finds
+    /// each of these on the `PATH`.
+    pub(super) fn empty_helpers(&self) -> impl Iterator<Item = (String, Vec<u8>)> {
+        let mut paths = BTreeSet::new();
+        for options in self.lines.iter().map(BazelOptions::of_line) {
+            for helper in HELPER_FLAGS.iter().flat_map(|flag| options.all(flag)) {
+                paths.insert(EMPTY_HELPER_NAME.to_owned());
+                let program = helper.split_once('=').map_or(&**helper, |(_host, program)| program);
+                let is_name = Path::new(program).file_name() == Some(program.as_ref());
+                paths.extend(is_name.then(|| format!("{STAND_INS}/{program}")));
+            }
+        }
+        paths.into_iter().map(|path| (path, EMPTY_HELPER.into()))
+    }
+
     /// Whether the workspace gives this config to every build.
     fn always_applies(&self, config: &str) -> bool {
         let flag = format!("--config={config}");
@@ -160,7 +182,7 @@ impl BazelSetup {
     /// command and config.
     fn overrides(&self, server: &str) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
-        let helper = format!("127.0.0.1={HOME}/{}", EMPTY_HELPER.0);
+        let helper = format!("127.0.0.1={HOME}/{EMPTY_HELPER_NAME}");
         for line in &self.lines {
             let options = BazelOptions::of_line(line);
             // The runner is suspended when the command ends, so an upload cannot go on.

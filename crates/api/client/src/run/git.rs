@@ -63,9 +63,11 @@ impl Checkout {
         ])?;
         let commit = start(&["rev-parse", "--quiet", "--verify", "HEAD"])?;
         let head = start(&["symbolic-ref", "--quiet", "HEAD"])?;
-        let remote = start(&["remote", "get-url", "origin"])?;
+        // `insteadOf` may turn a web address into that of a mirror, or a short name into an address.
+        let written = start(&["config", "remote.origin.url"])?;
+        let rewritten = start(&["remote", "get-url", "origin"])?;
         let line = |git: RunningGit| Some(git.text().ok()?.trim().to_owned());
-        let [commit, head, remote] = [commit, head, remote].map(line);
+        let [commit, head, remotes @ ..] = [commit, head, written, rewritten].map(line);
         let facts = facts.output().context("run needs a git checkout, whose files it sends")?;
         let facts = String::from_utf8(facts).context("the current folder's name is not UTF-8")?;
         let [root, git_folder, common_folder, subfolder, format] =
@@ -73,7 +75,8 @@ impl Checkout {
         else {
             anyhow::bail!("the current folder's name has a line break");
         };
-        let repository = remote.map(|remote| spelling::repository(&remote).into_owned());
+        let mut addresses =
+            remotes.iter().flatten().map(|it| spelling::repository(it).into_owned());
         Ok(Self {
             root: root.into(),
             git_folder: git_folder.into(),
@@ -83,7 +86,7 @@ impl Checkout {
             commit,
             head,
             // An address that is not understood keeps its user and password.
-            repository: repository.filter(|it| it.starts_with("http") && !it.contains(['@', '?'])),
+            repository: addresses.find(|it| it.starts_with("http") && !it.contains(['@', '?'])),
             is_submodule,
         })
     }

@@ -16,9 +16,20 @@ const BAZEL_LINKS: [&str; 3] = ["bazel-bin", "bazel-out", "bazel-testlogs"];
 const CLUSTER_MARKS: [&[&str]; 3] =
     [&["this-machine.env"], &["other-machines.env"], &["admin.env", "cluster.env"]];
 
-/// Git may ignore the files above, so a folder with one of these is checked too.
-const CLUSTER_HINTS: [&str; 6] =
-    ["policy.toml", "bazelrc", "ca.key", "server.key", "haproxy.pem", "metrics.token"];
+/// The files of such a folder that hold a secret. Git may ignore those above and list these.
+const CLUSTER_SECRETS: [&str; 11] = [
+    "admin.env",
+    "cluster.env",
+    "this-machine.env",
+    "other-machines.env",
+    "bazelrc",
+    "ca.key",
+    "server.key",
+    "haproxy.pem",
+    "metrics.token",
+    "secret_key_file",
+    "registry_config",
+];
 
 /// Paths are relative to the checkout. Some of the files may be deleted.
 #[derive(Default)]
@@ -27,7 +38,7 @@ pub(super) struct Listing {
     /// Those of `files` that git does not track.
     pub(super) untracked: Vec<String>,
     pub(super) submodules: Vec<String>,
-    /// The folders of `init`, each with a slash at its end.
+    /// See [`cluster_folders`].
     pub(super) withheld: BTreeSet<String>,
     /// The checkout itself, and then each submodule that is checked out.
     pub(super) repositories: Vec<ListedRepository>,
@@ -76,10 +87,6 @@ impl Listing {
         }
         let exists = |path: &str| checkout.root.join(path).symlink_metadata().is_ok();
         listing.withheld = cluster_folders(listing.files.iter().map(String::as_str), exists);
-        anyhow::ensure!(
-            !listing.withheld.contains(""),
-            "the top of this checkout is a folder of init, whose keys run never sends"
-        );
         listing.files.retain(|path| !is_below(&listing.withheld, path));
         listing.untracked.retain(|path| !is_below(&listing.withheld, path));
         Ok(listing)
@@ -129,7 +136,8 @@ impl<'a> Tracked<'a> {
     }
 }
 
-/// The folders of `init` in which some of `paths` are, each with a slash at its end.
+/// The folders of `init` in which some of `paths` are, each with a slash at its end. If that is
+/// the top of the checkout, its secret files stand for it.
 pub(super) fn cluster_folders<'a>(
     paths: impl Iterator<Item = &'a str>,
     exists: impl Fn(&str) -> bool,
@@ -137,20 +145,17 @@ pub(super) fn cluster_folders<'a>(
     let mut folders = BTreeSet::new();
     for path in paths {
         let (folder, name) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
-        let is_hint =
-            CLUSTER_HINTS.contains(&name) || CLUSTER_MARKS.iter().any(|it| it.contains(&name));
         let has_all = |names: &&[&str]| names.iter().all(|name| exists(&[folder, name].concat()));
-        if folder.rsplit('/').nth(1) == Some(CLUSTER_FOLDER)
-            || is_hint && CLUSTER_MARKS.iter().any(has_all)
-        {
-            folders.insert(folder.to_owned());
+        let is_secret = CLUSTER_SECRETS.contains(&name) && CLUSTER_MARKS.iter().any(has_all);
+        if is_secret || folder.rsplit('/').nth(1) == Some(CLUSTER_FOLDER) {
+            folders.insert(if folder.is_empty() { name } else { folder }.to_owned());
         }
     }
     folders
 }
 
 pub(super) fn is_below(folders: &BTreeSet<String>, path: &str) -> bool {
-    folders.iter().any(|folder| path.starts_with(folder))
+    folders.iter().any(|it| it == path || it.ends_with('/') && path.starts_with(it))
 }
 
 /// Git lists another repository with a slash at its end.
@@ -208,9 +213,20 @@ mod tests {
 
     #[test]
     fn a_folder_of_init_is_known_by_its_name_or_by_files_that_git_may_ignore() {
-        let listed = ["a/buildbuildbuild-cluster/x", "b/ca.key", "c/ca.key", "d/cluster.env"];
+        let listed = [
+            "a/buildbuildbuild-cluster/x",
+            "b/ca.key",
+            "c/ca.key",
+            "d/cluster.env",
+            "admin.env",
+            "cluster.env",
+            "BUILD",
+        ];
         let exists = |path: &str| listed.contains(&path) || path == "b/this-machine.env";
         let found = cluster_folders(listed.into_iter(), exists);
-        assert_eq!(Vec::from_iter(found), ["a/buildbuildbuild-cluster/", "b/"]);
+        assert_eq!(
+            Vec::from_iter(found),
+            ["a/buildbuildbuild-cluster/", "admin.env", "b/", "cluster.env"]
+        );
     }
 }

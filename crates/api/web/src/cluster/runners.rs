@@ -23,6 +23,8 @@ pub struct RunnerSummary {
     pub image: String,
     /// Whether a call runs in it.
     pub busy: bool,
+    /// Whether it waits for the next call of its job, and passes to no other.
+    pub held: bool,
     /// The memory of its processes.
     pub memory_bytes: u64,
     /// When its latest call began.
@@ -42,6 +44,7 @@ impl RunnerSummary {
                 repository: runner.repository,
                 image: runner.image,
                 busy: runner.is_busy,
+                held: runner.is_held,
                 memory_bytes: runner.memory_bytes,
                 called_ms: runner.called_ms,
                 invocation: runner.invocation,
@@ -77,7 +80,13 @@ pub(super) fn table(runners: &[RunnerSummary]) -> Table {
         table.row(&[
             &html! { (runner.repository) span.sub { (Vec::from_iter(details).join(", ")) } },
             &quiet_link(&urls::node(&runner.worker), &runner.worker),
-            &if runner.busy { "Busy" } else { "Idle" },
+            &if runner.busy {
+                "Busy"
+            } else if runner.held {
+                "Held for its job"
+            } else {
+                "Idle"
+            },
             &format::time(runner.called_ms.cast_signed()),
             &build,
             &format::bytes(runner.memory_bytes),

@@ -2,6 +2,7 @@
 //! interrupts it when its caller leaves, its time is over or it meets a limit.
 
 use std::{
+    collections::BTreeMap,
     future, io,
     os::fd::OwnedFd,
     pin::pin,
@@ -11,10 +12,10 @@ use std::{
 
 use bbb_platform::{
     decimal::format_bytes,
-    run::{HOME, MAX_STDIN_BYTES},
+    run::{HOME, MAX_STDIN_BYTES, STAND_INS},
 };
 use bbb_reapi::Invalid;
-use bbb_sandbox_api::{Exit, Request, Status, Usage};
+use bbb_sandbox_api::{DEFAULT_SEARCH_PATH, Exit, Request, Status, Usage};
 use bbb_sync::with_causes;
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tokio::{
@@ -152,9 +153,16 @@ impl Call {
 
     fn request(&self, secrets: &[String]) -> Request {
         let prepared = &self.prepared;
-        let environment = prepared.environment().map(|(name, value)| (name.into(), value.into()));
+        let mut environment = BTreeMap::from_iter(prepared.environment().cloned());
+        if self.tree.child(STAND_INS).is_some() {
+            let path = environment.entry("PATH".into()).or_insert(DEFAULT_SEARCH_PATH.into());
+            *path = format!("{path}:{HOME}/{STAND_INS}");
+        }
         Request {
-            environment: environment.collect(),
+            environment: environment
+                .into_iter()
+                .map(|(name, it)| (name.into(), it.into()))
+                .collect(),
             secrets: secrets.to_vec(),
             mount_point: HOME.into(),
             working_directory: prepared.loaded.command.working_directory.as_str().into(),
@@ -176,9 +184,9 @@ impl Call {
         secrets: &[String],
         on_build: OnBuild,
     ) -> Option<TcpStream> {
-        // Four digits of a length, and the name of a service (gitprotocol-pack(5)).
-        let mut start = [0; 8];
-        if connection.peek(&mut start).await.is_ok() && start.ends_with(b"git-") {
+        // Git begins with a short length in four digits (gitprotocol-pack(5)), and HTTP with a word.
+        let mut start = [0];
+        if connection.peek(&mut start).await.is_ok() && start == *b"0" {
             return Some(connection);
         }
         let id = &self.prepared.task().submission.invocation;
