@@ -66,7 +66,10 @@ TOOLS = {
         "out/app",
     ),
     "go": Tool(
-        {"go.mod": "module example.com/app\ngo 1.21\n", "main.go": 'package main\nimport "fmt"\nfunc main() { fmt.Println(a(), b(), c()) }\n'},
+        {
+            "go.mod": "module example.com/app\ngo 1.21\n",
+            "main.go": 'package main\nimport "fmt"\nfunc main() { fmt.Println(a(), b(), c()) }\n',
+        },
         "{}.go",
         "package main\nfunc {}() int {{ return {} }}\n",
         "GOPROXY=off GOTOOLCHAIN=local go build -o out/app",

@@ -17,7 +17,8 @@ from lab.settings import rounds
 
 from .programs import PARTS, TOOLS, show_tool
 
-pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns, pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit", "network")]
+NEEDED = pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit", "network")
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns, NEEDED]
 
 STEPS = ("edit", "commit", "branch", "switch", "revert", "break", "delete", "rapid", "interrupt", "restart")
 

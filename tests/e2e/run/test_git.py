@@ -155,6 +155,7 @@ async def test_a_long_history(origin: Checkout) -> None:
 
 
 async def test_what_git_lacks_fails_the_call_and_private_objects_stay_here(origin: Checkout, node: Node, work: Path) -> None:
+    origin.git("branch", "release", origin.git("commit-tree", "-m", "Other", "v1.0^{tree}"))
     checkout = origin.clone(work / "checkout")
     checkout.git("remote", "set-url", "origin", "https://ann:password@example.com/acme/app.git")
     checkout.git("switch", "--quiet", "-c", "private")
@@ -169,6 +170,9 @@ async def test_what_git_lacks_fails_the_call_and_private_objects_stay_here(origi
     for git in ("git", "/usr/bin/git"):
         ended = await checkout.shell(f'test -z "$({git} diff --name-only v1.0 2>/dev/null)" || true; touch ~/on', code=OWN_FAILURE)
         assert "git in the runner needed an object that run has not sent" in ended.stderr
+        await checkout.shell(f"{git} diff --name-only origin/release... | xargs -r false", code=OWN_FAILURE)
+    checkout.environment["GITHUB_BASE_REF"] = "release"
+    assert "renamed" in (await checkout.shell("git diff --name-only origin/release")).stdout
     assert notices(await checkout.shell("git status --porcelain")) == ""
 
 

@@ -12,7 +12,8 @@ from lab.runners import COLD_START, DAEMON, LOST_RUNNER, SHORT_HOLD, Checkout, n
 from lab.settings import CLIENTS
 
 TAG = "Signature: 8a477f597d28d172789f06886806bc55"
-CACHES = ["~/.cache/tool/a", "~/.cargo/registry/a", "~/go/pkg/mod/a", "target/a", "made/deep/target/a", "/tmp/tagged/a", "named/a", "~/own/a"]
+CACHES = ["~/.cache/tool/a", "~/.cargo/registry/a", "~/go/pkg/mod/a", "target/a", "made/deep/target/a", "/tmp/tagged/a"]
+CACHES += ["named/a", "~/own/a"]
 LEFTOVERS = [
     *("generated", "src/generated", "made/other", "old/__pycache__/a", "old/.mypy_cache/a", "~/.profile", "~/.cargo/config.toml", "/tmp/a"),
     *(".venv/pyvenv.cfg", ".tox/py/pyvenv.cfg", "~/.cache/pypoetry/virtualenvs/app/pyvenv.cfg", "node_modules/.cache/a", "/dev/shm/a"),

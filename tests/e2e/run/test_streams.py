@@ -23,7 +23,7 @@ async def test_input_that_the_command_does_not_read_stays_and_fails_nothing(chec
     assert (await checkout.here('seq 3 | while read -r it; do $RUN echo "$it"; done')).stdout == "1\n2\n3\n"
     assert (await checkout.here('seq 2 >../list; while read -r it; do $RUN echo "$it"; done <../list')).stdout == "1\n2\n"
     assert (await checkout.here("yes | $RUN head -n 1")).stdout == "y\n"
-    command = [checkout.binary, "run", "true"]
+    command = [str(checkout.binary), "run", "true"]
     with subprocess.Popen(command, cwd=checkout.folder, env=checkout.environment, stdin=subprocess.PIPE) as with_open_pipe:
         assert await asyncio.to_thread(with_open_pipe.wait) == 0
 

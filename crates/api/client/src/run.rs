@@ -1,10 +1,10 @@
 //! The subcommand `run`: sends the checkout's files, and runs a command in a runner on the cluster.
 //!
 //! A call is one `Execute`. Its input root is the runner's home folder: a `.bazelrc`, and the files
-//! in `checkout`. `listing` asks `git` for those, and `scan` hashes them. `repository` and `history`
-//! make the runner's git folders, `bazel` writes the `.bazelrc`, and `tree` uploads it all. `call`
-//! follows the command, `stdin` feeds it, and `outputs` fetches what it has made. `job` and `record`
-//! name the call.
+//! in `checkout`. `listing` asks `git` for those, and `scan` hashes them. `repository` and
+//! `history` make the runner's git folders, `bazel` writes the `.bazelrc`, and `tree` uploads it
+//! all. `call` follows the command, `stdin` feeds it, and `outputs` fetches what it has made. `job`
+//! and `record` name the call.
 
 mod bazel;
 mod call;

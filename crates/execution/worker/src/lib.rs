@@ -3,8 +3,8 @@
 //! [`Slots`] receives tasks and passes them to an [`Executor`]; [`LocalExecutor`] is the executor
 //! for this machine. Each stage of a task is a type that the next stage consumes: [`LoadedAction`]
 //! (`load`), [`PreparedAction`] (`stage`), [`FinishedCommand`] (`run`) and `Outcome` (`outcome`),
-//! all in the task's `folder`. Another way to stage or run is a [`Stager`] or [`CommandRunner`] around
-//! these; see [`LocalExecutor::wrap`]. Blobs, results and logs go through a [`Coordinator`].
+//! all in the task's `folder`. Another way to stage or run is a [`Stager`] or [`CommandRunner`]
+//! around these; see [`LocalExecutor::wrap`]. Blobs, results and logs go through a [`Coordinator`].
 //!
 //! Two optional *shortcuts* save work. A *persistent worker* keeps a compiler running, and *reuse*
 //! serves an earlier result if nothing that its command read has changed.

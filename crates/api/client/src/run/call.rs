@@ -57,7 +57,8 @@ const INTERRUPT_WAIT: Duration = Duration::from_secs(15);
 /// A call that is queued for this long says so.
 const QUIET_WAIT: Duration = Duration::from_secs(3);
 
-/// A call that a stopping node has given back is sent again so often, each time after a longer pause.
+/// A call that a stopping node has given back is sent again so often, each time after a longer
+/// pause.
 const MAX_RESENDS: u32 = 15;
 const RESEND_PAUSE: Duration = Duration::from_millis(500);
 

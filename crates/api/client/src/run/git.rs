@@ -63,7 +63,8 @@ impl Checkout {
         ])?;
         let commit = start(&["rev-parse", "--quiet", "--verify", "HEAD"])?;
         let head = start(&["symbolic-ref", "--quiet", "HEAD"])?;
-        // `insteadOf` may turn a web address into that of a mirror, or a short name into an address.
+        // `insteadOf` may turn a web address into that of a mirror, or a short name into an
+        // address.
         let written = start(&["config", "remote.origin.url"])?;
         let rewritten = start(&["remote", "get-url", "origin"])?;
         let line = |git: RunningGit| Some(git.text().ok()?.trim().to_owned());

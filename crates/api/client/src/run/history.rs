@@ -34,10 +34,13 @@ const CI_BASE_VARIABLES: [&str; 5] = [
 /// The default branch, if no remote names one.
 const USUAL_DEFAULTS: [&str; 2] = ["main", "master"];
 
+/// Each takes a file in the runner.
+const MAX_OTHER_BRANCHES: usize = 10_000;
+
 const REF_FORMAT: &str = "--format=%(objectname) %(refname) %(symref) %(upstream)";
 
-/// One commit in 256 begins with this. The history before the latest such ancestor has a pack of its
-/// own, so most new commits neither pack nor send it again.
+/// One commit in 256 begins with this. The history before the latest such ancestor has a pack of
+/// its own, so most new commits neither pack nor send it again.
 const ANCHOR_PREFIX: &str = "00";
 const ANCHOR_SEARCH: &str = "--max-count=4096";
 
@@ -51,6 +54,8 @@ pub(super) struct History<'a> {
     /// The commits at which a shallow clone ends.
     shallow: String,
     branches: Vec<Reference>,
+    /// Those of `origin` that are not sent.
+    other_branches: Vec<Reference>,
     plan: Plan,
 }
 
@@ -80,9 +85,13 @@ impl<'a> History<'a> {
         let kinds = ["refs/heads", "refs/remotes", "refs/tags"];
         let all = checkout.git(&[&["for-each-ref", REF_FORMAT], &kinds[..]].concat())?.text()?;
         let ci_bases = CI_BASE_VARIABLES.iter().filter_map(|name| env::var(name).ok()).collect();
-        let branches = related_branches(&all, checkout.head.as_deref(), ci_bases);
+        let (branches, mut other_branches) =
+            related_branches(&all, checkout.head.as_deref(), ci_bases);
         let shallow =
             fs::read_to_string(checkout.common_folder.join("shallow")).unwrap_or_default();
+        other_branches
+            .retain(|it| it.target.is_empty() && it.name.starts_with("refs/remotes/origin/"));
+        other_branches.truncate(MAX_OTHER_BRANCHES);
         let memo = Memo::of(&checkout.git_folder);
         let mut plan = Plan::default();
         if let Some(head) = &checkout.commit {
@@ -91,7 +100,7 @@ impl<'a> History<'a> {
             let make = || Ok(serde_json::to_vec(&Plan::make(checkout, head, tips)?)?);
             plan = serde_json::from_slice(&memo.get(&key, make)?)?;
         }
-        Ok(Self { checkout, memo, shallow, branches, plan })
+        Ok(Self { checkout, memo, shallow, branches, other_branches, plan })
     }
 
     pub(super) const fn abbreviation(&self) -> Option<usize> {
@@ -142,6 +151,12 @@ impl<'a> History<'a> {
         for Reference { object, name, target, .. } in &self.branches {
             let text = if target.is_empty() { object.clone() } else { format!("ref: {target}") };
             texts.push((name.clone(), text + "\n"));
+        }
+        // Git finds `origin/NAME` in such a file but does not list it. So a use of that branch asks
+        // for its commit and fails the call, where an unknown name could pass in a pipeline.
+        for Reference { object, name, .. } in &self.other_branches {
+            texts
+                .push((name.trim_start_matches("refs/remotes/").to_owned(), format!("{object}\n")));
         }
         Ok(texts.into_iter().map(|(path, text)| (path, text.into())).collect())
     }
@@ -264,14 +279,18 @@ impl Plan {
 }
 
 /// The branches among the lines of `all` that the runner gets, here and on each remote: `head`, its
-/// upstream, the default branch and those that `bases` names.
-fn related_branches(all: &str, head: Option<&str>, bases: Vec<String>) -> Vec<Reference> {
+/// upstream, the default branch and those that `bases` names. The other references come second.
+fn related_branches(
+    all: &str,
+    head: Option<&str>,
+    bases: Vec<String>,
+) -> (Vec<Reference>, Vec<Reference>) {
     let parse = |line: &str| {
         let mut fields = line.split(' ').map(str::to_owned);
         let (object, name) = (fields.next()?, fields.next()?);
         Some(Reference { object, name, target: fields.next()?, upstream: fields.next()? })
     };
-    let mut references = Vec::from_iter(all.lines().filter_map(parse));
+    let references = Vec::from_iter(all.lines().filter_map(parse));
     let is_default = |it: &Reference| branch_name(&it.name) == Some("HEAD");
     let defaults = references.iter().filter(|it| is_default(it));
     let mut names = Vec::from_iter(defaults.filter_map(|it| branch_name(&it.target)));
@@ -283,8 +302,9 @@ fn related_branches(all: &str, head: Option<&str>, bases: Vec<String>) -> Vec<Re
     names.extend(current.and_then(|it| branch_name(&it.upstream)));
     let names = BTreeSet::from_iter(names.into_iter().map(str::to_owned).chain(bases));
     let is_named = |name: &str| branch_name(name).is_some_and(|name| names.contains(name));
-    references.retain(|it| is_named(if it.target.is_empty() { &it.name } else { &it.target }));
     references
+        .into_iter()
+        .partition(|it| is_named(if it.target.is_empty() { &it.name } else { &it.target }))
 }
 
 /// `main` for `refs/heads/main` and for `refs/remotes/origin/main`.
@@ -311,7 +331,7 @@ mod tests {
                  2 refs/remotes/origin/HEAD refs/remotes/origin/trunk \n2 refs/remotes/origin/trunk  \n\
                  3 refs/heads/main  \n4 refs/remotes/origin/release  \n5 refs/heads/{other}  \n6 refs/tags/trunk  \n"
             );
-            let sent = related_branches(&all, Some("refs/heads/topic"), vec!["release".into()]);
+            let (sent, _) = related_branches(&all, Some("refs/heads/topic"), vec!["release".into()]);
             prop_assert_eq!(String::from_iter(sent.into_iter().map(|it| it.object)), "11224");
             related_branches(&junk, Some(&junk), Vec::new());
         }

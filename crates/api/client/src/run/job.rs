@@ -45,8 +45,8 @@ impl Job {
         Some(text.strip_prefix(&self.id)?.strip_prefix(' ')?.to_owned())
     }
 
-    /// Makes `call` the next one's [`Self::previous_call`]. In a read-only git folder, the next call
-    /// counts as the job's first.
+    /// Makes `call` the next one's [`Self::previous_call`]. In a read-only git folder, the next
+    /// call counts as the job's first.
     pub(super) fn remember(&self, call: &str) {
         let file = temporary_file(&self.git_folder, format!("{} {call}", self.id).as_bytes());
         file.map(|file| file.persist(self.git_folder.join(LATEST_CALL_FILE)));

@@ -1,5 +1,6 @@
 //! Remembers in the git folder what git has computed for earlier calls, such as packs. Each value
-//! is a file that is named after the hash of all that it depends on, and may be deleted at any time.
+//! is a file that is named after the hash of all that it depends on, and may be deleted at any
+//! time.
 
 use std::{
     fs::{self, File},

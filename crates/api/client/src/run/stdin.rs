@@ -190,8 +190,8 @@ mod peek {
     /// No event says that a pipe with unread bytes has got more.
     const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-    /// Sends what comes into `pipe`, and leaves it there. Returns `None` at the end of the input, or
-    /// the number of sent bytes once the writer needs their room.
+    /// Sends what comes into `pipe`, and leaves it there. Returns `None` at the end of the input,
+    /// or the number of sent bytes once the writer needs their room.
     pub(super) fn until_full(
         pipe: &File,
         send: impl Fn(Vec<u8>) -> io::Result<()>,

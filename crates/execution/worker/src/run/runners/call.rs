@@ -1,5 +1,5 @@
-//! One call in its runner: gets the runner, updates its files, has `command` run the command, copies
-//! the outputs, and gives the runner back.
+//! One call in its runner: gets the runner, updates its files, has `command` run the command,
+//! copies the outputs, and gives the runner back.
 //!
 //! A call is a task of its own, so that it can interrupt its command and keep the runner after the
 //! scheduler has revoked its lease, as after Ctrl-C.

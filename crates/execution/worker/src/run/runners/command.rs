@@ -47,8 +47,8 @@ const MEASURE_EVERY: Duration = Duration::from_secs(1);
 const READ_AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 const MISSING_OBJECT: &str = "git in the runner needed an object that run has not sent. The runner \
-    has the files of HEAD, of its parents and of its merge base with the default branch, but no \
-    older ones; run this use of git outside of run";
+    has the files of HEAD, of its parents and of the base branch, but no older ones and no other \
+    branch; run this use of git outside of run";
 
 /// How a command has ended.
 pub(super) struct CommandEnd {
@@ -184,7 +184,8 @@ impl Call {
         secrets: &[String],
         on_build: OnBuild,
     ) -> Option<TcpStream> {
-        // Git begins with a short length in four digits (gitprotocol-pack(5)), and HTTP with a word.
+        // Git begins with a short length in four digits (gitprotocol-pack(5)), and HTTP with a
+        // word.
         let mut start = [0];
         if connection.peek(&mut start).await.is_ok() && start == *b"0" {
             return Some(connection);

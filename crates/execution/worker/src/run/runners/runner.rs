@@ -107,8 +107,8 @@ impl Runner {
         self.space.entry.pin().filter(|_| !sample.has_lost_process)
     }
 
-    /// Ends what an earlier job has left running. Also returns the paths that the job of `call` takes
-    /// over.
+    /// Ends what an earlier job has left running. Also returns the paths that the job of `call`
+    /// takes over.
     pub(super) async fn end_job(mut self, call: &Call) -> Result<(Self, KeptPaths), Error> {
         let kept;
         (self.sandbox, kept) = self.sandbox.end_job(call, &self.space.folder).await?;

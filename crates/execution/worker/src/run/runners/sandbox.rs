@@ -12,6 +12,7 @@ use std::{
 
 use bbb_platform::run::{CLUSTER_PORT, HOME};
 use bbb_sandbox_api::{ExecRoot, LoopbackPort, OpenFolders, Request, Session, remove_tree};
+use futures::FutureExt as _;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, oneshot},
@@ -108,7 +109,7 @@ impl RunnerSandbox {
         {
             return Ok((self, kept));
         }
-        within("ending a job", SANDBOX_GRACE, async { Ok(self.end().await) }).await?;
+        within("ending a job", SANDBOX_GRACE, self.end().map(Ok)).await?;
         if call.prepared.image.is_some() {
             let (folder, kept) = (Arc::clone(folder), kept.clone());
             blocking_io("reset the image of a runner", move || reset_image(&folder, &kept)).await?;

@@ -1,7 +1,7 @@
 //! Removes what a job has left in the folders of a runner, apart from its caches.
 //!
-//! An *environment* is a folder of installed packages. It is no cache even if it has the tag of one,
-//! because it lets a build pass that no longer declares a dependency.
+//! An *environment* is a folder of installed packages. It is no cache even if it has the tag of
+//! one, because it lets a build pass that no longer declares a dependency.
 
 use std::{
     collections::{BTreeSet, HashMap},
