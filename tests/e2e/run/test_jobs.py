@@ -17,7 +17,7 @@ CACHES += ["named/a", "~/own/a"]
 LEFTOVERS = [
     *("generated", "src/generated", "made/other", "old/__pycache__/a", "old/.mypy_cache/a", "~/.profile", "~/.cargo/config.toml", "/tmp/a"),
     *(".venv/pyvenv.cfg", ".tox/py/pyvenv.cfg", "~/.cache/pypoetry/virtualenvs/app/pyvenv.cfg", "node_modules/.cache/a", "/dev/shm/a"),
-    *(".git/hooks/pre-commit", ".git/refs/heads/main.lock", ".git/info/exclude"),
+    *(".git/hooks/pre-commit", ".git/refs/heads/main.lock", ".git/info/grafts"),
 ]
 TAGGED = ["target", "made/deep/target", "/tmp/tagged", ".venv", ".tox", "old/.mypy_cache", "node_modules/.cache"]
 
@@ -90,6 +90,30 @@ async def test_a_job_is_told_when_it_has_lost_its_runner(checkout: Checkout, nod
     await node.start()
     assert LOST_RUNNER in (await checkout.run("true")).stderr
     assert notices(await checkout.run("true")) == ""
+
+
+async def test_a_server_of_an_earlier_step_may_go_on_printing(checkout: Checkout) -> None:
+    await checkout.shell("mkfifo ~/ask ~/answer; { read _ <~/ask; seq 100000; echo alive >~/answer; } &")
+    assert (await checkout.shell("echo >~/ask; cat ~/answer", "--timeout=60s")).stdout == "alive\n"
+
+
+async def test_a_ci_that_names_no_job_keeps_its_edits_and_is_told(checkout: Checkout) -> None:
+    checkout.environment["CI"] = "true"
+    assert "set BBB_JOB" in (await checkout.shell("echo 2 >file")).stderr
+    await checkout.shell("git diff --quiet", code=1)
+
+
+async def test_the_next_job_has_new_references_and_none_of_cargos_programs(hasty_node: Node, work: Path) -> None:
+    origin = Checkout(work / "origin", hasty_node.url)
+    first, second = (origin.clone(work / job, job=job) for job in "12")
+    for job in (first, second):
+        job.git("remote", "set-url", "origin", f"file://{origin.folder}")
+    kept = ["target/debug/deps/app-1", "target/debug/.fingerprint/app-1", "target/.rustc_info.json", "target/CACHEDIR.TAG"]
+    products = ["target/debug/app", "target/package/app.crate"]
+    await first.shell(make(kept + products))
+    await until_no_runner_is_held(hasty_node)
+    assert await existing(second, kept + products) == kept
+    await second.shell(f"test .git/HEAD -nt {kept[0]} -a .git/refs/heads/main -nt {kept[0]} -a file -ot {kept[0]}")
 
 
 @pytest.mark.tools("registry", "small-image")

@@ -29,6 +29,11 @@ pub(crate) fn id() -> Option<String> {
     Some(Digest::of(Function::Sha256, values.join("\0").as_bytes()).hex().to_string())
 }
 
+/// Whether the variable `CI` says so, which most CI systems set.
+pub(crate) fn is_ci() -> bool {
+    variable("CI").is_some_and(|value| !matches!(&*value, "0" | "false"))
+}
+
 /// The folder of the job's sources, without symbolic links. It is the current folder if no variable
 /// names it.
 pub(crate) fn checkout() -> Option<PathBuf> {

@@ -59,7 +59,7 @@ use self::{
     stdin::{InputLog, PipedInput},
     tree::{InputTree, SentFiles},
 };
-use crate::{remote_cas::RemoteCas, server::ServerArgs, warn};
+use crate::{ci_job, remote_cas::RemoteCas, server::ServerArgs, warn};
 
 /// The exit code after `--timeout`, as with `timeout`.
 const TIMED_OUT: i32 = 124;
@@ -86,7 +86,7 @@ pub struct Args {
     /// Set a variable; without a value, pass on your own
     #[arg(long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// Pass on a variable of yours without storing it, and mask it in this command's output
+    /// Pass on a variable of yours without storing it, and mask it in the output of this job
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
     /// Afterwards, fetch this file or folder to the same path here
@@ -139,6 +139,11 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
         server.address()?
     );
     headers.insert(CHECKOUT_HEADER, job.checkout.parse()?);
+    if job.is_ci && ci_job::id().is_none() {
+        warn(
+            "no variable names this CI job, so all calls of this checkout count as one job; set BBB_JOB",
+        );
+    }
     let earlier_outputs = EarlierFiles::at(&args.output);
     let known = KnownDigests::read(&checkout.git_folder, checkout.format);
     let listing = Listing::of(&checkout)?;

@@ -21,6 +21,9 @@ use crate::masking::Masker;
 /// Bytes copied at a time: the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
 
+/// Of the pipes of a session's earlier commands, so many stay open.
+const MAX_DISCARDED: usize = 128;
+
 /// The command's stdin, stdout and stderr.
 ///
 /// The sandbox keeps them open, so the read ends never report a hang-up and a silent command causes
@@ -56,6 +59,8 @@ pub enum Truncation {
 #[derive(Default)]
 pub struct Streams {
     streams: Vec<Stream>,
+    /// The pipes of earlier commands, the latest first. What comes there is dropped.
+    discarded: Vec<OwnedFd>,
     buffer: Vec<u8>,
     truncation: Option<Truncation>,
 }
@@ -83,7 +88,7 @@ impl Streams {
         } else {
             open(stderr)
         }?;
-        let streams = Streams { streams, buffer: Vec::new(), truncation: None };
+        let streams = Streams { streams, ..Self::default() };
         Ok((streams, Stdio { stdin: None, stdout, stderr }))
     }
 
@@ -109,6 +114,13 @@ impl Streams {
         Ok((streams, Stdio { stdin: None, stdout, stderr }))
     }
 
+    /// Keeps the pipes of `earlier` open and drops what comes there, so that a process which an
+    /// earlier command has left behind can go on printing.
+    pub fn discard(&mut self, earlier: Self) {
+        let pipes = earlier.streams.into_iter().map(|stream| stream.pipe).chain(earlier.discarded);
+        self.discarded = pipes.take(MAX_DISCARDED).collect();
+    }
+
     /// Keeps `secrets` out of the files. Call it before the first copy.
     pub fn mask(&mut self, secrets: &[String]) {
         for stream in &mut self.streams {
@@ -130,12 +142,18 @@ impl Streams {
 
     /// The events after which [`Streams::copy`] has work to do.
     pub fn events(&self) -> impl Iterator<Item = PollFd<'_>> {
-        self.streams.iter().map(|stream| PollFd::new(&stream.pipe, PollFlags::IN))
+        let pipes = self.streams.iter().map(|stream| &stream.pipe).chain(&self.discarded);
+        pipes.map(|pipe| PollFd::new(pipe, PollFlags::IN))
     }
 
     /// Copies the bytes that are in the pipes now. Later ones stay, so an endless writer cannot
     /// delay a timeout.
     pub fn copy(&mut self) {
+        self.discarded.retain(|pipe| {
+            self.buffer.clear();
+            self.buffer.reserve(CHUNK_BYTES);
+            rustix::io::read(pipe, spare_capacity(&mut self.buffer)) != Ok(0)
+        });
         for stream in &mut self.streams {
             if let Err(truncation) = stream.copy(&mut self.buffer) {
                 self.truncation.get_or_insert(truncation);

@@ -18,6 +18,7 @@ use bbb_textfile::{BazelrcLine, Starlark};
 use super::{git::Checkout, scan::ScannedFiles};
 use crate::{
     bazelrc::{BazelOptions, read_chosen},
+    ci_job,
     setup::starlark::quoted,
     warn,
     workspace::root_around,
@@ -114,13 +115,12 @@ impl BazelSetup {
             ),
             quoted(&format!("--bes_results_url={origin}/i/")),
         ];
-        let role = env::var("CI").ok().filter(|it| !matches!(&**it, "" | "0" | "false"));
         for (name, value) in [
             ("REPO_URL", checkout.repository.clone()),
             ("BRANCH_NAME", checkout.branch()),
             ("COMMIT_SHA", checkout.commit.clone()),
             ("USER", env::var("USER").ok()),
-            ("ROLE", role.map(|_| "CI".to_owned())),
+            ("ROLE", ci_job::is_ci().then(|| "CI".to_owned())),
         ] {
             build.extend(value.map(|value| quoted(&format!("--build_metadata={name}={value}"))));
         }

@@ -36,6 +36,8 @@ pub(super) struct Checkout {
     pub(super) head: Option<String>,
     /// The web address of the remote `origin`, which holds no credentials.
     pub(super) repository: Option<String>,
+    /// The path of `origin`, if that is a folder.
+    local_origin: Option<String>,
     is_submodule: bool,
 }
 
@@ -88,13 +90,18 @@ impl Checkout {
             head,
             // An address that is not understood keeps its user and password.
             repository: addresses.find(|it| it.starts_with("http") && !it.contains(['@', '?'])),
+            local_origin: remotes.iter().flatten().find_map(|remote| {
+                Some(remote.trim_start_matches("file://").to_owned())
+                    .filter(|it| it.starts_with('/'))
+            }),
             is_submodule,
         })
     }
 
     /// Tells this repository's runners from the caller's others.
     pub(super) fn name(&self) -> String {
-        self.repository.clone().unwrap_or_else(|| self.root.display().to_string())
+        let origin = self.repository.clone().or(self.local_origin.clone());
+        origin.unwrap_or_else(|| self.root.display().to_string())
     }
 
     pub(super) fn branch(&self) -> Option<String> {

@@ -142,9 +142,11 @@ impl<'a> History<'a> {
         let mut texts = vec![
             ("HEAD".to_owned(), head.context("git has no HEAD here")? + "\n"),
             ("packed-refs".to_owned(), self.plan.tags.clone()),
-            // Git needs both folders.
+            // Git needs the first two folders, and scripts write into the others.
             ("objects/pack/.keep".to_owned(), String::new()),
             ("refs/.keep".to_owned(), String::new()),
+            ("hooks/.keep".to_owned(), String::new()),
+            ("info/exclude".to_owned(), String::new()),
         ];
         texts.extend(Some(("shallow".into(), self.shallow.clone())).filter(|it| !it.1.is_empty()));
         // Unlike a packed one, such a file replaces what an earlier command has committed.

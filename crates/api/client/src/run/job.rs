@@ -23,6 +23,7 @@ const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 pub(crate) struct Job {
     /// A hash.
     pub(crate) id: String,
+    /// Whether it is a CI job, even one that no variable names.
     pub(crate) is_ci: bool,
     /// Names this checkout on this machine. Nobody can derive it from `id`.
     pub(super) checkout: String,
@@ -34,7 +35,7 @@ impl Job {
     pub(crate) fn here(git_folder: &Path) -> Self {
         let checkout = checkout_id(git_folder);
         let of_ci = ci_job::id();
-        let is_ci = of_ci.is_some();
+        let is_ci = of_ci.is_some() || ci_job::is_ci();
         let id = of_ci.unwrap_or_else(|| hash(checkout.as_bytes()));
         Self { id, is_ci, checkout, git_folder: git_folder.to_owned() }
     }

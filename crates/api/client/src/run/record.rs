@@ -16,7 +16,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
 use super::{OWN_FAILURE, git::Checkout, job::Job};
-use crate::warn;
+use crate::{ci_job, warn};
 
 /// Holds a [`LocalCall`] as JSON. One that cannot be read counts as absent.
 const FILE: &str = "bbb-call.json";
@@ -85,7 +85,6 @@ impl CallRecord {
     pub(super) fn headers(&self, checkout: &Checkout, origin: &str) -> anyhow::Result<HeaderMap> {
         let mut state = lock(&self.state);
         state.link = format!("{origin}/i/{}", self.id);
-        let is_ci = env::var("CI").is_ok_and(|it| !matches!(&*it, "" | "0" | "false"));
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let pairs = [
             ("BUILD_URL", Some(state.call.job.clone())),
@@ -94,7 +93,7 @@ impl CallRecord {
             ("COMMIT_SHA", checkout.commit.clone()),
             ("USER", env::var("USER").ok()),
             ("HOST", Some(host)),
-            ("ROLE", is_ci.then(|| "CI".to_owned())),
+            ("ROLE", ci_job::is_ci().then(|| "CI".to_owned())),
         ];
         let pairs = pairs.map(|(key, value)| (key, value.filter(|it| it.len() <= MAX_VALUE_BYTES)));
         let value = HeaderValue::try_from(serde_urlencoded::to_string(pairs)?)?;

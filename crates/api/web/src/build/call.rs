@@ -73,7 +73,7 @@ pub(super) async fn failure(request: &PageRequest, call: &Invocation) -> Option<
     }
     let start = match call.summary.exit_code {
         Some(code) if call.events.exit_name.is_empty() => format!("The exit code is {code}"),
-        _ => "The cluster could not run the command to its end".to_owned(),
+        _ => "The command did not run to its end".to_owned(),
     };
     Some(Failure {
         kind: "call",

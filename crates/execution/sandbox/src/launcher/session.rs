@@ -85,7 +85,7 @@ impl SessionInit {
     ) -> Result<(), SetupError> {
         let (streams, stdio) =
             Streams::of_files(files, next.stream_bytes).during(SetupStep::Spawn)?;
-        self.streams = streams;
+        self.replace_streams(streams);
         self.streams.mask(&next.secrets);
         self.is_interrupted = false;
         let stdio = Stdio { stdin, ..stdio };
@@ -116,11 +116,16 @@ impl SessionInit {
 
     fn report(&mut self, ended: &CommandEnd) {
         self.tree.main = Pid::INIT;
-        self.streams = Streams::default();
+        self.replace_streams(Streams::default());
         if let (Some(mut end), Ok(frame)) = (self.end.take(), wire::to_frame(ended)) {
             // Fails only if the node no longer waits.
             let _ = end.write_all(&frame);
         }
+    }
+
+    fn replace_streams(&mut self, next: Streams) {
+        let earlier = std::mem::replace(&mut self.streams, next);
+        self.streams.discard(earlier);
     }
 
     fn signal_group(&self, signal: Signal) {

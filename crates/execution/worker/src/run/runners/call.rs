@@ -165,7 +165,7 @@ impl Call {
         } else if entry.is_beside_another {
             self.say("another call has this job's runner, so the files of its earlier steps are not here")?;
         } else if has_steps {
-            self.say("this job has lost its runner, so the files of its earlier steps are gone")?;
+            self.say("this job's runner has ended or is busy, so the files of its earlier steps are gone")?;
         }
         Ok(busy)
     }

@@ -62,6 +62,9 @@ impl RunnerFiles {
     ) -> io::Result<Vec<PathBuf>> {
         let root = self.root.open()?;
         let keeps_edits = matches!(earlier, EarlierChanges::Stay);
+        if matches!(earlier, EarlierChanges::Go(_)) {
+            self.git.renew_references(&mut self.root.placed);
+        }
         let fill = |_: &Path, node: &FileNode, file: &mut File| read_blob(node.digest, file);
         let mut sync = InputSync::new(tree, &[], &fill, open, SystemTime::now());
         sync.keeps_edits = keeps_edits;

@@ -97,6 +97,21 @@ impl GitFiles {
         Ok(())
     }
 
+    /// Makes the next sync write `HEAD` and the references again. Build scripts that stamp a
+    /// version watch their times, which are new in a fresh clone.
+    pub(super) fn renew_references(&self, placed: &mut PlacedFolder) {
+        for path in self.0.keys() {
+            let git_folder =
+                path.split('/').chain([".git"]).try_fold(&mut *placed, |placed, name| {
+                    placed.folders.get_mut(&CString::new(name).ok()?)
+                });
+            if let Some(git_folder) = git_folder {
+                git_folder.files.clear();
+                git_folder.folders.remove(c"refs");
+            }
+        }
+    }
+
     /// The files that were added, relative to the exec root.
     pub(super) fn paths(&self) -> impl Iterator<Item = PathBuf> {
         self.0.iter().flat_map(|(path, additions)| {

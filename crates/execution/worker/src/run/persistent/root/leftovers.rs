@@ -31,6 +31,14 @@ const NODE_ENVIRONMENT: &CStr = c"node_modules";
 /// How deep in a cache environments are looked for, such as `~/.cache/pypoetry/virtualenvs/NAME`.
 const ENVIRONMENT_DEPTH: usize = 3;
 
+/// Marks a profile's folder in Cargo's `target`. The files directly in there are links to the
+/// programs, which each build makes again.
+const CARGO_PROFILE_MARK: &CStr = c".fingerprint";
+
+/// Marks `target` itself, and names the folder of its archives.
+const CARGO_TARGET_MARK: &CStr = c".rustc_info.json";
+const CARGO_ARCHIVES: &CStr = c"package";
+
 /// With this attribute, a folder of an overlay's upper layer hides that of the image.
 const OPAQUE: &str = "user.overlay.opaque";
 
@@ -121,7 +129,7 @@ impl Sweep<'_> {
             };
             let inner = placed.as_mut().and_then(|placed| placed.folders.get_mut(&name));
             if keep.is_some() {
-                self.remove_environments(&folder, kept, ENVIRONMENT_DEPTH)?;
+                self.clean_cache(&folder, kept, ENVIRONMENT_DEPTH)?;
             } else if inner.as_ref().is_some_and(|inner| inner.digest.is_some()) {
                 self.folder(&folder, inner, kept, deeper(depth)?)?;
             } else if kept.is_none() && (inner.is_some() || is_environment(&folder, &name)) {
@@ -132,7 +140,7 @@ impl Sweep<'_> {
                 && FileStamp::at(&folder, CACHE_TAG).is_some()
                 && !is_environment(&folder, &name)
             {
-                self.remove_environments(&folder, kept, ENVIRONMENT_DEPTH)?;
+                self.clean_cache(&folder, kept, ENVIRONMENT_DEPTH)?;
             } else {
                 self.folder(&folder, None, kept, deeper(depth)?)?;
                 remove_if_unused(at, &name, &folder, self.open)?;
@@ -142,27 +150,34 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    fn remove_environments(
-        &self,
-        at: &File,
-        kept: Option<&KeptPaths>,
-        levels: usize,
-    ) -> io::Result<()> {
+    /// Removes the environments in a cache, and the products of Cargo. A job that no longer builds
+    /// a program must not find it.
+    fn clean_cache(&self, at: &File, kept: Option<&KeptPaths>, levels: usize) -> io::Result<()> {
+        if FileStamp::at(at, CARGO_TARGET_MARK).is_some() {
+            remove(at, CARGO_ARCHIVES, self.open, 0)?;
+        }
+        let has_programs = FileStamp::at(at, CARGO_PROFILE_MARK).is_some();
         for entry in Dir::read_from(at)? {
             let entry = entry?;
             let name = entry.file_name();
             let kept = kept.and_then(|kept| kept.below.get(name));
-            if !matches!(entry.file_type(), FileType::Directory | FileType::Unknown)
+            if !has_programs
+                && !matches!(entry.file_type(), FileType::Directory | FileType::Unknown)
                 || matches!(name.to_bytes(), b"." | b"..")
                 || kept.is_some_and(|kept| kept.keep == Some(Keep::Whole))
             {
                 continue;
             }
-            let Some(folder) = open_folder(at, name)? else { continue };
+            let Some(folder) = open_folder(at, name)? else {
+                if has_programs {
+                    remove(at, name, self.open, 0)?;
+                }
+                continue;
+            };
             if has_environment_mark(&folder) {
                 remove(at, name, self.open, 0)?;
             } else if levels > 1 {
-                self.remove_environments(&folder, kept, levels - 1)?;
+                self.clean_cache(&folder, kept, levels - 1)?;
             }
         }
         Ok(())
