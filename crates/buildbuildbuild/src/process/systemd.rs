@@ -78,8 +78,8 @@ pub(crate) async fn announce_wait_for_calls(
 
 /// Reports that the drain has begun.
 pub(crate) fn notify_stopping() {
-    notify(NotifyState::Status(""));
     notify(NotifyState::Stopping);
+    notify(NotifyState::Status(""));
 }
 
 fn notify(state: NotifyState<'_>) {

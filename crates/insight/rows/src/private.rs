@@ -1,5 +1,5 @@
-//! Keeps the digests of private data out of rows, because whoever may read blobs and knows a digest
-//! can fetch that blob.
+//! Keeps the digests of private data out of rows, because anyone who may read blobs and knows a
+//! digest can fetch that blob.
 //!
 //! A *private* action is a call of `run`, whose inputs are files that nobody has committed, or an
 //! action of a command that has secrets. Its rows have a *stand-in* for its digest, so that they

@@ -27,7 +27,7 @@ use bbb_reapi::{
     },
 };
 use futures::{
-    FutureExt as _, Stream, TryStreamExt as _, future::Fuse, future::FusedFuture as _, stream,
+    FutureExt as _, Stream, TryStreamExt as _, future::Fuse, future::FusedFuture, stream,
 };
 use http::HeaderMap;
 use prost::Message as _;
@@ -178,22 +178,7 @@ async fn execute(
                 warn("waiting for a worker with a free place for a call");
                 continue;
             }
-            ended = &mut stop => {
-                let mut interrupts = Interrupts::listen()?;
-                let ending = async {
-                    cancel(&connection, &name).await?;
-                    // The logs end when the command has ended and its runner is free again.
-                    if !printing.is_terminated() {
-                        printing.await;
-                    }
-                    anyhow::Ok(())
-                };
-                tokio::select! {
-                    ended = timeout(INTERRUPT_WAIT, ending) => ended.unwrap_or(Ok(()))?,
-                    _ = interrupts.next() => {}
-                }
-                return ended;
-            }
+            ended = &mut stop => return interrupt(&connection, &name, printing).await.and(ended),
         };
         activity(&update).inspect(|text| warn(&Printable(text).to_string()));
         let metadata =
@@ -294,6 +279,27 @@ fn updates<'a>(
         };
         Ok(Some((update, (None, rest))))
     })
+}
+
+/// Cancels the call, and prints its last output. Another signal ends that wait.
+async fn interrupt(
+    connection: &Connection,
+    name: &str,
+    printing: impl FusedFuture<Output = ()>,
+) -> anyhow::Result<()> {
+    let mut interrupts = Interrupts::listen()?;
+    let ending = async {
+        cancel(connection, name).await?;
+        // The logs end when the command has ended and its runner is free again.
+        if !printing.is_terminated() {
+            printing.await;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = timeout(INTERRUPT_WAIT, ending) => ended.unwrap_or(Ok(())),
+        _ = interrupts.next() => Ok(()),
+    }
 }
 
 async fn cancel(connection: &Connection, name: &str) -> anyhow::Result<()> {

@@ -17,7 +17,10 @@ use std::{
 use anyhow::Context as _;
 use bbb_platform::run::MAX_STDIN_BYTES;
 use bbb_reapi::proto::{
-    bytestream::{QueryWriteStatusRequest, WriteRequest, byte_stream_client::ByteStreamClient},
+    bytestream::{
+        QueryWriteStatusRequest, QueryWriteStatusResponse, WriteRequest,
+        byte_stream_client::ByteStreamClient,
+    },
     logstream::{CreateLogStreamRequest, log_stream_service_client::LogStreamServiceClient},
 };
 use tokio::{sync::mpsc, time::timeout};
@@ -103,9 +106,21 @@ impl InputLog {
 
     /// Frees the log's place on its node.
     pub(super) async fn close(mut self) {
-        if !self.has_ended {
-            let _ = timeout(CLOSE_WAIT, self.write(Vec::new(), /* is_last */ true)).await;
+        if self.has_ended {
+            return;
         }
+        let closing = async {
+            // The call may have ended in the middle of a write.
+            self.sent_bytes = self.status().await?.committed_size.cast_unsigned();
+            self.write(Vec::new(), /* is_last */ true).await
+        };
+        let _ = timeout(CLOSE_WAIT, closing).await;
+    }
+
+    async fn status(&self) -> tonic::Result<QueryWriteStatusResponse> {
+        let query = QueryWriteStatusRequest { resource_name: self.write_name.clone() };
+        let mut client = ByteStreamClient::new(self.connection.channel.clone());
+        Ok(client.query_write_status(self.connection.request(query)).await?.into_inner())
     }
 
     async fn write(&mut self, data: Vec<u8>, is_last: bool) -> anyhow::Result<()> {
@@ -122,9 +137,7 @@ impl InputLog {
             let request = connection.request(futures::stream::iter([message.clone()]));
             let Err(refusal) = client.write(request).await else { return Ok(()) };
             // The answer to an earlier attempt may have been lost.
-            let query = QueryWriteStatusRequest { resource_name: write_name.clone() };
-            let status = client.query_write_status(connection.request(query)).await;
-            let status = status.map(tonic::Response::into_inner);
+            let status = self.status().await;
             let wanted = (end.cast_signed(), is_last);
             let has_arrived = status.is_ok_and(|it| (it.committed_size, it.complete) == wanted);
             if has_arrived { Ok(()) } else { Err(error_from_status(refusal)) }

@@ -192,7 +192,7 @@ fn warm_checkout(terminal: &mut Terminal) {
     terminal.write(".gitignore", "*");
     terminal.run(
         "run --image=none --instance=other --fresh --env=SAID=hello --secret=PID --output=said \
-         -- sh -c 'echo $SAID ${#PID} >said' && cat said",
+         --keep=build --timeout=10m -- sh -c 'echo $SAID ${#PID} >said' && cat said",
         &format!("hello {}", terminal.node.id().to_string().len()),
     );
 }

@@ -240,5 +240,5 @@ async fn names_a_lost_output_and_an_evicted_result() {
         "select digest, never_read from evictions where digest != '' and bytes = {} order by 2",
         3 * MIB
     );
-    assert_rows(&node, &sql, json!([[read.hash, 0], [unread.hash, 1]])).await;
+    assert_rows(&node, &sql, json!([[read.hash[..16], 0], [unread.hash[..16], 1]])).await;
 }
