@@ -2,7 +2,11 @@
 
 import asyncio
 import subprocess
+from pathlib import Path
 
+import pytest
+
+from lab.cluster import Cluster
 from lab.runners import OWN_FAILURE, Checkout
 
 SIGPIPE = 141
@@ -43,3 +47,14 @@ async def test_a_closed_stdout_and_a_timeout_end_the_command(checkout: Checkout)
     assert "after its --timeout" in (await checkout.here(f"$RUN --timeout=1s {endless}", code=124)).stderr
     await checkout.shell("rm ~/ended")
     assert "--max_action_timeout" in (await checkout.run("--timeout=1000h", "true", code=OWN_FAILURE)).stderr
+
+
+@pytest.mark.parametrize("is_external", [False, True])
+async def test_input_and_git_reach_a_worker_behind_another_node(cluster: Cluster, policy: Path, work: Path, is_external: bool) -> None:
+    front, other = await cluster.add_nodes(0, 0 if is_external else 1, flags=[f"--policy={policy}", "--write_back"])
+    if is_external:
+        await cluster.add_external_worker(other.port, 1, "bbb_worker")
+    checkout = Checkout(work / "checkout", front.url)
+    checkout.environment["BBB_TOKEN"] = "bbb_dev"
+    assert (await checkout.here("echo 'git show HEAD:file; exit 3' | $RUN bash", code=3)).stdout == "1\n"
+    await checkout.here("mkfifo ../begun; { read _ <../begun; echo 'exit 4'; } | $RUN sh -c 'echo; bash' >../begun", code=4)
