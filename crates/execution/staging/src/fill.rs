@@ -5,7 +5,7 @@
 //! So it does not matter to others if one action fails or is cancelled halfway.
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::HashMap,
     io,
     sync::{Arc, atomic::Ordering},
 };
@@ -34,8 +34,24 @@ const CONCURRENT_BATCHES: usize = 2;
 pub(crate) struct UnwrittenFiles {
     /// Each blob once, with all its files.
     blobs: Vec<(Digest, Vec<InputFile>)>,
-    /// The directories that are complete afterwards. Empty if only some files were selected.
-    directories: Vec<InputDirectory>,
+    extent: Extent,
+}
+
+/// How much of the inputs is written.
+#[derive(Default)]
+enum Extent {
+    /// Only some files, as in lazy staging.
+    #[default]
+    Selected,
+    /// All files. These directories are complete afterwards.
+    Whole(Vec<InputDirectory>),
+}
+
+/// The layers that one batch has opened.
+#[derive(Default)]
+struct OpenLayers {
+    base: Option<TreeWriter>,
+    top: Option<TreeWriter>,
 }
 
 impl UnwrittenFiles {
@@ -68,7 +84,8 @@ impl StagedInputs {
     pub(crate) fn unwritten(self: &Arc<Self>, prefetch: Option<&ReadSet>) -> UnwrittenFiles {
         let select =
             |parent, name: &str| prefetch.map_or(parent, |prefetch| prefetch.select(parent, name));
-        let mut unwritten = UnwrittenFiles::default();
+        let mut blobs = Vec::new();
+        let mut directories = Vec::new();
         let mut blob_indices = HashMap::new();
         let mut pending =
             vec![(self.root(), prefetch.map_or(PrefetchSelection::Subtree, ReadSet::select_root))];
@@ -79,10 +96,10 @@ impl StagedInputs {
                     && select(selection, file.name.as_str()) != PrefetchSelection::Nothing
                 {
                     let blob = *blob_indices.entry(file.digest).or_insert_with(|| {
-                        unwritten.blobs.push((file.digest, Vec::with_capacity(1)));
-                        unwritten.blobs.len() - 1
+                        blobs.push((file.digest, Vec::with_capacity(1)));
+                        blobs.len() - 1
                     });
-                    let (_, files) = &mut unwritten.blobs[blob];
+                    let (_, files) = &mut blobs[blob];
                     files.push(directory.file(index));
                 }
             }
@@ -93,19 +110,20 @@ impl StagedInputs {
                     pending.push((directory.directory(index), selection));
                 }
             }
-            unwritten.directories.extend(prefetch.is_none().then_some(directory));
+            directories.push(directory);
         }
-        unwritten
+        let extent = if prefetch.is_some() { Extent::Selected } else { Extent::Whole(directories) };
+        UnwrittenFiles { blobs, extent }
     }
 
     /// Writes the files, and returns how many of their bytes were not on this machine.
     pub(crate) async fn fill(&self, unwritten: UnwrittenFiles) -> Result<u64, Error> {
-        let UnwrittenFiles { mut blobs, directories } = unwritten;
+        let UnwrittenFiles { mut blobs, extent } = unwritten;
         let is_for_base =
             |(_, files): &(Digest, Vec<InputFile>)| files.iter().any(InputFile::is_in_base);
         // The lock keeps concurrent actions from each fetching the whole base. An action with lazy
         // inputs must not wait for it.
-        let is_bulk = !directories.is_empty() && blobs.iter().any(is_for_base);
+        let is_bulk = matches!(extent, Extent::Whole(_)) && blobs.iter().any(is_for_base);
         let mut fill_lock = match self.base.as_ref().filter(|_| is_bulk) {
             Some(base) => Some(base.layer.filling.lock().await),
             None => None,
@@ -121,8 +139,10 @@ impl StagedInputs {
         // Files that could not be linked, as on another file system, are copied.
         blobs.retain_mut(drop_written);
         self.write_blobs(&blobs, /* link_owner */ None).await?;
-        for directory in directories {
-            directory.node.is_complete.store(true, Ordering::Release);
+        if let Extent::Whole(directories) = extent {
+            for directory in directories {
+                directory.node.is_complete.store(true, Ordering::Release);
+            }
         }
         Ok(fetched_bytes)
     }
@@ -143,7 +163,7 @@ impl StagedInputs {
         let fetched = transfers.run(|index| self.fetch(&blobs[index].1, link_owner.is_some()));
         let write = move |batch: Vec<Result<FetchedBlob, Error>>| {
             blocking(move || {
-                let mut layers = HashMap::new();
+                let mut layers = OpenLayers::default();
                 batch.into_iter().map(|blob| blob?.write(&mut layers, link_owner)).sum()
             })
         };
@@ -178,20 +198,20 @@ impl InputFile {
     /// As [`Staging::stage`](crate::Staging::stage).
     pub async fn fetch(&self) -> Result<(), Error> {
         let blobs = vec![(self.declared().digest, vec![self.clone()])];
-        self.parent.inputs.fill(UnwrittenFiles { blobs, directories: Vec::new() }).await.map(drop)
+        self.parent.inputs.fill(UnwrittenFiles { blobs, extent: Extent::Selected }).await.map(drop)
     }
 
-    /// Calls `write` with the file's layer, unless the file is written. `layers` caches the open
-    /// layers, keyed by whether the layer is the base.
+    /// Calls `write` with the file's layer, unless the file is written.
     fn write_with(
         &self,
-        layers: &mut HashMap<bool, TreeWriter>,
+        layers: &mut OpenLayers,
         write: impl FnOnce(&mut TreeWriter, &str) -> io::Result<()>,
     ) -> Result<(), Error> {
         let InputDirectory { node, path, inputs, .. } = &self.parent;
-        let written = self.state().write_once(|| match layers.entry(self.is_in_base()) {
-            Entry::Occupied(open) => write(open.into_mut(), path),
-            Entry::Vacant(new) => write(new.insert(inputs.open_layer(self.is_in_base())?), path),
+        let layer = if self.is_in_base() { &mut layers.base } else { &mut layers.top };
+        let written = self.state().write_once(|| match layer {
+            Some(open) => write(open, path),
+            None => write(layer.insert(inputs.open_layer(self.is_in_base())?), path),
         });
         if written.is_err() {
             // The empty file may have been deleted, which would fail every action that needs it. So
@@ -205,11 +225,7 @@ impl InputFile {
 
 impl FetchedBlob {
     /// Returns how many bytes of its files were downloaded. Blocks.
-    fn write(
-        self,
-        layers: &mut HashMap<bool, TreeWriter>,
-        link_owner: Option<u32>,
-    ) -> Result<u64, Error> {
+    fn write(self, layers: &mut OpenLayers, link_owner: Option<u32>) -> Result<u64, Error> {
         let first = &self.files[0];
         if let Some(content) = &self.content {
             for file in &self.files {
