@@ -58,6 +58,18 @@ impl BatchSource {
     }
 }
 
+// The queries of `find`. Each takes the table, the time and one more argument. The third column is
+// the page of the batch's filter that remains to be tested, if there is one.
+const ALL: &str = "
+    SELECT id, last_us, NULL FROM parts
+    WHERE of_table = ?1 AND first_us < ?2 AND ?3 ORDER BY last_us DESC";
+const BY_INVOCATION: &str = "
+    SELECT id, last_us, NULL FROM part_builds CROSS JOIN parts ON part = id
+    WHERE of_table = ?1 AND first_us < ?2 AND invocation = ?3 ORDER BY last_us DESC";
+const WITH_FILTER_PAGE: &str = "
+    SELECT id, last_us, bits FROM parts CROSS JOIN part_filters ON part = id
+    WHERE of_table = ?1 AND first_us < ?2 AND page = ?3 % filter_pages ORDER BY last_us DESC";
+
 /// The batches that may hold rows with `key` from before a time, latest first.
 pub(crate) fn find(
     db: &Connection,
@@ -65,22 +77,14 @@ pub(crate) fn find(
     key: Option<&LookupKey>,
     before: Option<Timestamp>,
 ) -> rusqlite::Result<Vec<RowBatch>> {
-    // `source` begins with the third column: the filter page to test, or `NULL` if there is none to
-    // test.
-    let (source, argument): (_, rusqlite::types::Value) = match key {
-        None => ("NULL FROM parts WHERE ?3", 1.into()),
-        Some(LookupKey::Invocation(id)) => (
-            "NULL FROM part_builds CROSS JOIN parts ON part = id WHERE invocation = ?3",
-            InvocationAttemptId::parse(id).invocation.to_owned().into(),
-        ),
-        Some(key) => (
-            "bits FROM parts CROSS JOIN part_filters ON part = id WHERE page = ?3 % filter_pages",
-            key.page_selector().into(),
-        ),
+    let (query, argument): (_, rusqlite::types::Value) = match key {
+        None => (ALL, 1.into()),
+        Some(LookupKey::Invocation(id)) => {
+            (BY_INVOCATION, InvocationAttemptId::parse(id).invocation.to_owned().into())
+        }
+        Some(key) => (WITH_FILTER_PAGE, key.page_selector().into()),
     };
-    let mut select = db.prepare_cached(&format!(
-        "SELECT id, last_us, {source} AND of_table = ?1 AND first_us < ?2 ORDER BY last_us DESC"
-    ))?;
+    let mut select = db.prepare_cached(query)?;
     let mut rows =
         select.query((table.name(), before.map_or(i64::MAX, |time| time.0), argument))?;
     let mut batches = Vec::new();
