@@ -252,13 +252,12 @@ impl<S: RowSummary> Compactor<S> {
                 tables.push(TableDay::read(pass, (table, day), files, segments).await?);
             }
         }
-        let compacted = segments.iter().filter(|it| !tables.iter().any(|table| table.needs(**it)));
-        let compacted = compacted.map(|segment| segment.key()).collect();
-        let mut outcome = self.delete(compacted).await;
+        let is_deletable = |it: &&Segment| tables.iter().all(|table| table.allows_deleting(**it));
+        let deletable = segments.iter().filter(is_deletable).map(|segment| segment.key());
+        let mut outcome = self.delete(deletable.collect()).await;
         let due = before(pass.now, pass.schedule.compact_after);
-        let is_due = segments
-            .iter()
-            .any(|it| it.written <= due && tables.iter().any(|table| table.lacks(*it)));
+        let is_pending = |segment: Segment| tables.iter().any(|table| table.is_pending(segment));
+        let is_due = segments.iter().any(|&segment| segment.written <= due && is_pending(segment));
         for mut table in tables {
             outcome = outcome.and(table.update(segments, is_due).await);
         }

@@ -11,7 +11,7 @@ use crate::{archive::RowArchive, day::Day, error::Result};
 
 const FOLDER: &str = "journal";
 const SUFFIX: &str = ".jsonl.zst";
-/// Keeps releases that know no sealed files from compacting their segments a second time.
+/// Counts the changes of the layout, such as sealed files. Stored names include it in their schema.
 const LAYOUT_CHANGES: u32 = 1;
 
 /// A number that grows with every table, column and enumeration variant that a release adds.

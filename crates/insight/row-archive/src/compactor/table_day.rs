@@ -78,7 +78,7 @@ impl<'a, S: RowSummary> TableDay<'a, S> {
             unsettled: SegmentSet::default(),
             duplicate: None,
         };
-        // An earlier release can add any segment to a first file of its own, and then delete it.
+        // A first file with a lower schema can repeat any segment, even one that is deleted by now.
         let mut reads_all = false;
         if files.first().is_some_and(|file| file.sealed.is_none()) {
             let footer = files.remove(0).footer(archive).await?;
@@ -116,17 +116,18 @@ impl<'a, S: RowSummary> TableDay<'a, S> {
         self.contained.add_all(&segments);
     }
 
-    /// Whether no file has the segment's rows of this table.
-    pub(super) fn lacks(&self, segment: Segment) -> bool {
+    /// Whether the segment has rows of this table that are in no file yet.
+    pub(super) fn is_pending(&self, segment: Segment) -> bool {
         segment.has(self.table) && !self.contained.contains(segment)
     }
 
-    /// Whether the segment must stay in the journal for this table's sake.
-    pub(super) fn needs(&self, segment: Segment) -> bool {
-        self.lacks(segment) || segment.has(self.table) && self.unsettled.contains(segment)
+    /// Whether all of the segment's rows of this table are in files that will not be replaced.
+    pub(super) fn allows_deleting(&self, segment: Segment) -> bool {
+        !segment.has(self.table)
+            || self.contained.contains(segment) && !self.unsettled.contains(segment)
     }
 
-    /// Removes duplicates, or else adds the `segments` that the files lack, if they are many or the
+    /// Removes duplicates, or else adds the pending `segments`, if they are many or the
     /// day `is_due`.
     pub(super) async fn update(&mut self, segments: &[Segment], is_due: bool) -> Result<()> {
         let Pass { compactor, tombstones, .. } = *self.pass;
@@ -134,7 +135,7 @@ impl<'a, S: RowSummary> TableDay<'a, S> {
             return compactor.rewrite(&footer, earlier, tombstones).await;
         }
         let mut pending: BTreeSet<_> =
-            segments.iter().copied().filter(|it| self.lacks(*it)).collect();
+            segments.iter().copied().filter(|it| self.is_pending(*it)).collect();
         if pending.len() < MANY_SEGMENTS && !(is_due && self.is_settled) {
             return Ok(());
         }
@@ -234,14 +235,9 @@ impl<'a, S: RowSummary> TableDay<'a, S> {
 
     fn is_worth_extending(&self, old: &Footer, added_bytes: u64) -> bool {
         let full_bytes = self.pass.schedule.file_bytes;
-        let max_bytes = if old.manifest.schema == schema_version() {
-            (added_bytes * MAX_COPIED_PER_ADDED)
-                .max(full_bytes / ALWAYS_COPIED_DIVISOR)
-                .min(full_bytes.saturating_sub(added_bytes))
-        } else {
-            // The rewritten file keeps earlier releases from compacting this day.
-            full_bytes
-        };
+        let max_bytes = (added_bytes * MAX_COPIED_PER_ADDED)
+            .max(full_bytes / ALWAYS_COPIED_DIVISOR)
+            .min(full_bytes.saturating_sub(added_bytes));
         old.file.bytes <= max_bytes
     }
 }
