@@ -24,7 +24,7 @@ use crate::{
     client::{self, ClientCertificate},
     coalesce::{BodyChunks, coalesce},
     drain::Drain,
-    http2::{self, Answer},
+    http2::{self, Answer, MAX_HEADER_BYTES},
     metrics::CallMetrics,
     send_file::{FileSender, SendfileIo, SocketOf},
     window::{SpareMemory, Window},
@@ -33,9 +33,6 @@ use crate::{
 /// The size of a connection's write buffer if the port can spare the memory, and otherwise.
 const LARGE_WRITE_BUFFER_BYTES: u64 = 256 << 10;
 const SMALL_WRITE_BUFFER_BYTES: u64 = 16 << 10;
-
-/// The most that a call's headers may take, in bytes.
-pub(crate) const MAX_HEADER_BYTES: u32 = 64 << 10;
 
 /// How long the headers of an HTTP/1 request may take to come.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -32,7 +32,6 @@ use tokio::{
 use self::request_body::RequestBody;
 use crate::{
     application::CallType,
-    connection::MAX_HEADER_BYTES,
     executor::execute,
     inflow::{Inflow, WaitBudget},
     window::{Window, stream_window_bytes},
@@ -40,6 +39,9 @@ use crate::{
 
 /// How many calls one connection may have open at once.
 const MAX_CONCURRENT_STREAMS: u32 = 1_024;
+
+/// The most that a call's headers may take, in bytes. It also holds for HTTP/1.
+pub(crate) const MAX_HEADER_BYTES: u32 = 64 << 10;
 
 /// The maximum frame size.
 const MAX_FRAME_BYTES: u32 = 256 << 10;
