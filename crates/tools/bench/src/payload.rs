@@ -264,8 +264,8 @@ mod tests {
 
     #[test]
     fn text_compresses_to_about_a_third() {
-        let blob = source().template(Compressibility::Text, 1 << 20).blob();
-        let frame = zstd::encode_all(blob.to_vec().as_slice(), FRAME_LEVEL).unwrap();
+        let text = text(&mut SmallRng::seed_from_u64(1), 1 << 20);
+        let frame = zstd::encode_all(text.as_slice(), FRAME_LEVEL).unwrap();
         assert!((280_000..420_000).contains(&frame.len()), "{} bytes", frame.len());
     }
 
