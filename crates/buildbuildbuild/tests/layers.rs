@@ -11,8 +11,17 @@ use std::{
 use serde_json::Value;
 
 /// The folders of `crates`, each of which may use those before it.
-const GROUPS: [&str; 8] =
-    ["base", "storage", "execution", "cluster", "insight", "api", "tools", "buildbuildbuild"];
+const GROUPS: [&str; 9] = [
+    "base",
+    "storage",
+    "execution",
+    "cluster",
+    "insight",
+    "api",
+    "clients",
+    "tools",
+    "buildbuildbuild",
+];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
 const LAYERS: [(&str, u8); 71] = [

@@ -48,7 +48,6 @@ policy:
     scope = "{identity}"
 
     # For external workers. They run any action, and all clients trust their results. scopes and pools restrict them.
-    # Nodes of 0.1.0 refuse a policy with this right.
     #[[rule]]
     #token = "worker/*"
     #rights = ["work"]

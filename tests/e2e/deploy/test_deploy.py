@@ -104,7 +104,7 @@ def test_month(work: Path, machines: Machines, operator: Shell) -> None:
     developer.run("buildbuildbuild logout")
     assert developer.run("cat .bazelrc; find .config -type f") == ""
     build_in_ci(work, operator, nodes)
-    # The month has no earlier release to go back to; see test_takeover_upgrade_and_rollback.
+    # The month has no earlier release to go back to; see test_upgrade_and_rollback.
     same = printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(BINARY))
     assert operator.run(same).count("no change") == len(nodes)
 
@@ -267,15 +267,12 @@ def test_a_machine_with_the_package(machines: Machines) -> None:
 
 
 @pytest.mark.upgrade
-def test_takeover_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -> None:
-    """Release 0.5.0 installs the cluster with its script, as its manual says."""
+def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -> None:
     nodes = [machines.boot(number) for number in (1, 2, 3)]
     call("mount", "-t", "tmpfs", "none", "/opt")
     old = Path(shutil.copy(os.environ["BBB_OLD_BINARY"], "/opt/buildbuildbuild"))
-    for node in nodes:
-        shutil.copy(old, node.root / "opt")
     operator.run(f"{old} {INIT},node1,node2,node3")
-    operator.run(f"sh {FOLDER}/install.sh node1=0 node2 node3")
+    operator.run(f"{old} deploy node1=0 node2 node3")
     _, builds = invite(operator, work / "bob")
     versions = [call(binary, "--version").split()[1] for binary in (old, BINARY)]
 
@@ -284,9 +281,9 @@ def test_takeover_upgrade_and_rollback(work: Path, machines: Machines, operator:
         return programs == [version] * 3 and "SLOTS=0" in nodes[0].settings() and "3 members" in operator.run("buildbuildbuild status")
 
     with builds.repeating():
-        assert "BBB_" not in operator.run("buildbuildbuild deploy node1 node2 node3") and runs(versions[1])
+        assert "BBB_" not in operator.run("buildbuildbuild deploy") and runs(versions[1])
         operator.run(printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(old)))
         assert runs(versions[0])
-        operator.run(f"sh {FOLDER}/install.sh node1=0 node2 node3")
+        operator.run("buildbuildbuild deploy")
         assert runs(versions[1])
         builds.wait_for_next()

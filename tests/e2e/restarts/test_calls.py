@@ -1,4 +1,4 @@
-"""Calls of `run` in a cluster that still has a node of an earlier release."""
+"""Calls of `run` in a cluster that still has a node of the last release."""
 
 from pathlib import Path
 
@@ -10,18 +10,24 @@ from lab.settings import BINARY
 
 from .test_upgrade import OLD_BINARY
 
-pytestmark = [pytest.mark.upgrade, pytest.mark.warns]
+pytestmark = pytest.mark.upgrade
+BINARIES = {"old": OLD_BINARY, "new": BINARY}
 
 
-@pytest.mark.parametrize("leader", ["old", "new"])
-async def test_no_old_node_runs_a_call_as_an_action(cluster: Cluster, work: Path, leader: str) -> None:
-    nodes = {}
-    for age in sorted(["old", "new"], key=lambda age: age != leader):
-        cluster.binary = OLD_BINARY if age == "old" else BINARY
-        nodes[age] = await cluster.add_node(1)
-    for age, node in nodes.items():
-        checkout = Checkout(work / age, node.url)
-        for calls in (1, 2):
-            works = leader == age == "new"
-            ended = await checkout.shell("echo ran >>~/log; cat ~/log", code=0 if works else OWN_FAILURE)
-            assert ended.stdout == "ran\n" * calls * works
+@pytest.mark.parametrize("worker", BINARIES)
+@pytest.mark.parametrize("leader", BINARIES)
+async def test_an_old_client_works_through_each_node_and_a_new_one_needs_new_nodes(
+    cluster: Cluster, work: Path, leader: str, worker: str
+) -> None:
+    fronts = {}
+    for age in sorted(BINARIES, key=lambda age: age != leader):
+        cluster.binary = BINARIES[age]
+        fronts[age] = await cluster.add_node(0)
+    cluster.binary = BINARIES[worker]
+    await cluster.add_node(1)
+    for front, node in fronts.items():
+        for client, binary in BINARIES.items():
+            checkout = Checkout(work / f"{client}-through-{front}", node.url, binary=binary)
+            works = client == "old" or front == worker == "new"
+            ended = await checkout.shell("cat file", code=0 if works else OWN_FAILURE)
+            assert ended.stdout == ("1\n" if works else "")

@@ -1,11 +1,11 @@
-"""Nodes of an earlier release beside those of this one. scripts/upgrade-trial builds that release."""
+"""Nodes of the last release beside those of this one, and the refusal of an older one. scripts/upgrade-trial builds both."""
 
 # mypy: allow-untyped-decorators
 
-import asyncio
 import hashlib
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -23,12 +23,14 @@ from .builds import building, progresses, restart
 
 pytestmark = pytest.mark.upgrade
 OLD_BINARY = Path(os.environ.get("BBB_OLD_BINARY", "")).resolve()
+REFUSED_BINARY = Path(os.environ.get("BBB_REFUSED_BINARY", "")).resolve()
 TOKEN = "bbb_worker"
 POLICY = f"""
 tokens = {{worker = "{hashlib.sha256(TOKEN.encode()).hexdigest()}"}}
 rule = [{{token = "worker", rights = "work"}}, {{anyone = true, rights = ["execute", "upload", "pages", "metrics"]}}]
 """
-FORMAT_1, UPGRADING, FORMAT_2 = (f"buildbuildbuild bucket {name}\n" for name in ("1", "2, upgrade in progress", "2"))
+FORMAT_1, FORMAT_2 = (f"buildbuildbuild bucket {number}\n" for number in (1, 2))
+REFUSAL = "runs 0.5.0.* stop all nodes and workers, and start the new version on the same disks and bucket"
 
 
 async def pass_an_action(node: Node, worker: ExternalWorker) -> None:
@@ -52,20 +54,16 @@ async def assert_opens_whole(cluster: Cluster, ledger: Ledger) -> None:
     await ledger.verify(await cluster.add_node(0))
 
 
-@pytest.mark.parametrize("write_back", ["false", "true"])
-async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Cluster, ledger: Ledger, work: Path, write_back: str) -> None:
-    # Release 0.1.0 has no external workers, and refuses a policy with their right.
-    has_workers = not (await run(OLD_BINARY, "--version")).stdout.startswith("buildbuildbuild 0.1.")
+@pytest.mark.parametrize("write_back", [False, True])
+async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Cluster, ledger: Ledger, work: Path) -> None:
     (work / "policy.toml").write_text(POLICY)
-    policy = [f"--policy={work}/policy.toml"] if has_workers else []
     cluster.binary = OLD_BINARY
-    nodes = await cluster.add_nodes(2, 2, 2, flags=[*policy, f"--write_back={write_back}"])
+    nodes = await cluster.add_nodes(2, 2, 2, flags=[f"--policy={work}/policy.toml"])
     await ledger.write(nodes[0], 1, 20)
     with balancer(work, nodes, "--dead_after_ms=10000") as front:
         workers = []
-        if has_workers:
-            for cluster.binary in (OLD_BINARY, BINARY):
-                workers.append(await cluster.add_external_worker(front.port, 2, TOKEN))
+        for cluster.binary in (OLD_BINARY, BINARY):
+            workers.append(await cluster.add_external_worker(front.port, 2, TOKEN))
         async with building(work, front.url):
             for binary in (BINARY, OLD_BINARY, BINARY):
                 for node in nodes:
@@ -81,40 +79,45 @@ async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Clust
     await assert_opens_whole(cluster, ledger)
 
 
-async def test_new_nodes_upgrade_a_bucket_of_format_1_while_old_ones_write_to_it(
-    cluster: Cluster, folder_bucket: Folder, ledger: Ledger, work: Path
-) -> None:
+@pytest.mark.warns("Refused a node")
+async def test_an_older_node_is_refused_and_its_disk_and_bucket_open_whole(cluster: Cluster, ledger: Ledger) -> None:
+    cluster.binary = REFUSED_BINARY
+    old = await cluster.add_nodes(2, 2)
+    await ledger.write(old[0], 1, 40)
+    cluster.binary = BINARY
+    new = cluster.new_node(2)
+    await new.start(old)
+    for node in [*old, new]:
+        await wait_until(f"{node} logs the cause", lambda: re.search(REFUSAL, node.log()), 60)  # noqa: B023
+    assert (await new.members(), await old[0].members()) == ({new.name}, {node.name for node in old})
+    # Pending writes stay on the disks.
+    cluster.kill_all()
+    for node in old:
+        node.binary = BINARY
+    await cluster.start(old)
+    await ledger.verify(old[0])
+    await assert_opens_whole(cluster, ledger)
+
+
+@pytest.mark.parametrize("write_back", [False])
+async def test_a_bucket_of_format_1_is_upgraded_once_its_nodes_have_stopped(cluster: Cluster, folder_bucket: Folder, ledger: Ledger) -> None:
     version = folder_bucket.path / "v1/meta/version"
     version.parent.mkdir(parents=True)
     version.write_text(FORMAT_1)
-    cluster.binary = OLD_BINARY
+    cluster.binary = REFUSED_BINARY
     old = await cluster.add_nodes(2, 2)
-    await ledger.write(old[0], 1, 20)
+    await ledger.write(old[0], 1, 40)
     cluster.binary = BINARY
-    new = [cluster.new_node(2), cluster.new_node(2)]
-    is_upgraded = False
-
-    async def write_until_upgraded() -> None:
-        seed = 2
-        while not is_upgraded:
-            await ledger.write(old[seed % 2], seed, 2, "--blob_bytes=10000")
-            await ledger.write(old[seed % 2], seed + 1, 1)
-            seed += 3
-
-    async with building(work, old[0].url), asyncio.TaskGroup() as tasks:
-        await progresses(old[0])
-        assert version.read_text() == FORMAT_1
-        tasks.create_task(write_until_upgraded())
-        new[0].spawn()
-        await wait_until("the upgrade has begun", lambda: "Upgrading the bucket from format 1" in new[0].log(), 60)
-        new[0].kill()
-        assert version.read_text() == UPGRADING
-        await cluster.start(new)
-        assert version.read_text() == FORMAT_2
-        await progresses(old[0])
-        is_upgraded = True
-    assert any(entry.kind == "result" and entry.value == "packed" for entry in folder_bucket.pack_entries())
-    assert "format 2 already" in (await cluster.bucket_command("upgrade")).stdout
-    for node in (old[1], new[0]):
-        await ledger.verify(node)
+    assert "2 nodes of an earlier release still use format 1; stop them first" in (await cluster.new_node(2).refusal()).output
+    assert version.read_text() == FORMAT_1
+    await ledger.verify(await cluster.replace_all(2))
+    assert version.read_text() == FORMAT_2
     await assert_opens_whole(cluster, ledger)
+
+
+async def test_an_older_worker_is_refused(cluster: Cluster, work: Path) -> None:
+    (work / "policy.toml").write_text(POLICY)
+    node = await cluster.add_node(0, f"--policy={work}/policy.toml")
+    flags = [f"--server={node.url}", f"--cache_dir={work}/worker", "--worker_slots=1", "--sandbox=namespaces"]
+    refused = await run(REFUSED_BINARY, "worker", *flags, code=1, env={"BBB_TOKEN": TOKEN, "HOME": str(work)})
+    assert "the cluster takes only workers of 0.6.0 or later; upgrade this one" in refused.output

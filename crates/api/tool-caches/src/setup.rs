@@ -58,8 +58,8 @@ impl Setup {
     /// Lines for a shell that unset `variables`, with a warning, unless the cache of `tool` can be
     /// used now.
     ///
-    /// They change nothing if curl is missing, or if a node of an earlier release answers 404. curl
-    /// gets the token on stdin, because other jobs on the machine could see its arguments.
+    /// They change nothing if curl is missing, or if the answer is 404. curl gets the token on
+    /// stdin, because other jobs on the machine could see its arguments.
     pub(crate) fn unset_if_unusable(&self, tool: &str, variables: &str) -> String {
         let pipe = self.if_token(r#"echo "x-build-key: ${BBB_TOKEN:-}" | "#);
         let header = self.if_token(" -H @-");

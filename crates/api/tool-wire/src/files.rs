@@ -20,8 +20,7 @@ pub struct SavedTree<P> {
     /// The root `Directory`.
     #[serde(flatten)]
     pub root: WireDigest,
-    /// The files' times and modes, which only the commands read. `None` in the saves of clients and
-    /// nodes up to commit f8e1ca7f.
+    /// The files' times and modes, which only the commands read. `None` in version 1 of the entries.
     pub attributes: Option<WireDigest>,
     /// The paths that the user saved.
     pub paths: P,
@@ -36,9 +35,9 @@ pub struct RestoreRequest<P> {
     pub key: String,
     /// Prefixes of other keys, which are tried in this order.
     pub fallbacks: Vec<String>,
-    /// The paths to restore. Empty for all that were saved under the key.
-    #[serde(default)]
-    pub paths: P,
+    /// The paths to restore. Empty for all that were saved under the key. A node refuses a request
+    /// without this field, because its client would not restore the files' times.
+    pub paths: Option<P>,
 }
 
 /// The saves of one key, as `POST restore` returns them. A miss is `null`.
@@ -48,6 +47,5 @@ pub struct RestoreResponse<P> {
     #[serde(flatten)]
     pub latest: SavedTree<P>,
     /// The other saves, oldest first.
-    #[serde(default = "Vec::new")]
     pub earlier: Vec<SavedTree<P>>,
 }

@@ -4,9 +4,10 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Credential, Error, Gate, Identities, Identity, Rights, WorkRule};
-use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, TAKES_SECRETS, names::WORKER};
+use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, TAKES_SECRETS, names::WORKER, run::RUNNERS};
 use bbb_scheduler::{MAX_SLOTS, Platform, Task, WorkerOffer};
 use bbb_telemetry::Client;
+use bbb_work_wire::release;
 use http::{Extensions, HeaderMap, header::AUTHORIZATION};
 use tonic::Status;
 
@@ -135,8 +136,7 @@ impl AuthenticatedWorker {
     }
 
     /// Whether the worker with the properties `offered` may see `task`. The scheduler has decided
-    /// that already, unless it is of an earlier release, or the rule has changed while the action
-    /// was queued.
+    /// that already, unless the rule has changed while the action was queued.
     pub(crate) fn may_run(&self, offered: &Platform, task: &Task) -> bool {
         let submission = &task.submission;
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
@@ -147,6 +147,19 @@ impl AuthenticatedWorker {
             && (!submission.has_secrets() || self.rule.gets_secrets)
             && (is_repeated || self.rule.admits(submission.key.instance.as_str(), scope))
     }
+}
+
+/// Refuses a worker whose release is too old.
+pub(crate) fn check_release(version: &str, offer: &WorkerOffer) -> Result<(), Status> {
+    // 0.6.0 names no version. Unlike its predecessors, it offers runners wherever it has the
+    // sandbox. Its `doctor` attaches without slots and without a process id.
+    let has_sandbox = offer.is_isolated || offer.sandbox_flags.contains("--sandbox=namespaces");
+    let is_unlike_oldest =
+        offer.process_id.is_none() || has_sandbox && !offer.platform.contains(RUNNERS);
+    if release::is_too_old(version) || version.is_empty() && offer.slots > 0 && is_unlike_oldest {
+        return Err(Status::failed_precondition(release::worker_refusal()));
+    }
+    Ok(())
 }
 
 fn work_rule(caller: &Caller) -> Result<(&Identity, &Arc<WorkRule>), Status> {
@@ -164,5 +177,27 @@ fn status_of(error: Error) -> Status {
     match error {
         Error::Invalid(why) => Status::unauthenticated(why),
         Error::Unavailable(why) => Status::unavailable(why),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_without_a_version_must_look_like_one_of_the_oldest_release() {
+        let plain = WorkerOffer { process_id: Some(1), ..WorkerOffer::of("w", 1) };
+        let sandboxed = WorkerOffer { is_isolated: true, ..plain.clone() };
+        let with_runners =
+            WorkerOffer { platform: Platform::default().with([RUNNERS]), ..sandboxed.clone() };
+        let doctor = WorkerOffer { slots: 0, process_id: None, ..sandboxed.clone() };
+        for offer in [&plain, &with_runners, &doctor] {
+            assert!(check_release("", offer).is_ok(), "{offer:?}");
+        }
+        for offer in [&sandboxed, &WorkerOffer::of("w", 1)] {
+            assert!(check_release("", offer).is_err(), "{offer:?}");
+            assert!(check_release(env!("CARGO_PKG_VERSION"), offer).is_ok(), "{offer:?}");
+        }
+        assert!(check_release("0.5.0", &with_runners).is_err());
     }
 }

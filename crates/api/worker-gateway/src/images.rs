@@ -33,10 +33,8 @@ impl Gateway {
         match answer.await {
             Ok(image) => Answer::Image(image),
             Err(PullError::Invalid(why)) => Answer::Invalid(why),
-            Err(PullError::Absent(why)) if question.knows_absent => Answer::Absent(why),
-            Err(PullError::Absent(why) | PullError::Refused(why) | PullError::Unreachable(why)) => {
-                Answer::Refused(why)
-            }
+            Err(PullError::Absent(why)) => Answer::Absent(why),
+            Err(PullError::Refused(why) | PullError::Unreachable(why)) => Answer::Refused(why),
             Err(error @ PullError::Storage(_)) => Answer::Failed(with_causes(&error)),
         }
     }

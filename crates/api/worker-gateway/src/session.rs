@@ -25,7 +25,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::{
     Gateway,
-    admission::AuthenticatedWorker,
+    admission::{AuthenticatedWorker, check_release},
     findings::RelayedFindings,
     leases::{LeasedTask, RENEW_TICKETS_EVERY},
     results::{ReportedOutcome, truncated},
@@ -95,7 +95,9 @@ impl Session {
         if hello.holdings.len() > MAX_HELD_TASKS {
             return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
-        let mut offer = worker.offer(required("offer", hello.offer).map_err(malformed)?)?;
+        let requested = required("offer", hello.offer).map_err(malformed)?;
+        check_release(&hello.version, &requested)?;
+        let mut offer = worker.offer(requested)?;
         // `WRONG_DEFAULT_IMAGE` keeps away the actions that need the default image. A command that
         // has started already has its image, so it is checked without that mark.
         let platform_for_started = offer.platform.clone();

@@ -13,8 +13,8 @@ pub const WRONG_DEFAULT_IMAGE: (&str, &str) = ("bbb-default-image", "wrong");
 /// A worker with `--pool` offers this pair, and gets only the actions that name its pool.
 pub const DEDICATED: (&str, &str) = ("bbb-pool", "dedicated");
 
-/// The actions of a cache whose exec root is not `/build` require this pair, which workers of 0.2.0
-/// do not offer. The value is that exec root.
+/// The actions of a cache whose exec root is not `/build` carry this pair, whose value is that exec
+/// root. Every worker offers it.
 pub const UNIQUE_EXEC_ROOT: (&str, &str) = ("bbb-exec-root", "/bbb-exec-root");
 
 /// Whether only the cluster routes by this property. Clients cannot, and people are not shown it.

@@ -6,8 +6,8 @@ use crate::{
     docker::{self, CONTAINERS},
     internal::{ADMITTED_BY, UNIQUE_EXEC_ROOT, is_internal},
     names::{
-        ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, INPUT_ROOT, NETWORK, OS_FAMILY,
-        PRIVILEGED, is_own_property,
+        ANY_IMAGE, DEVICE, EXCLUSIVE_DEVICE, IMAGE, IMAGE_SCHEME, NETWORK, PRIVILEGED,
+        is_own_property,
     },
     network::{self, forbids_network},
     options::{ActionOptions, Sharing},
@@ -22,13 +22,9 @@ const SYNONYMS: [&[&str]; 3] =
 
 const NO_NETWORK: &str = "is forbidden on workers that have --platform=network=off";
 
-const NO_ENTRYPOINT: &str = "needs a worker that can run images, of a release after 0.2.0";
-const OLD_WORKER: &str = "is where this cache's actions run, which workers of 0.2.0 do not know: upgrade \
-                          the worker, or start it with --platform=InputRootAbsolutePath=/bbb-exec-root";
-
+const NO_ENTRYPOINT: &str = "needs a worker that can run images";
 const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
-const NO_SECRETS: &str = "stands for env-secrets, which needs a worker of a release after 0.2.0; an \
-                          external one also needs secrets = true in its rule of the policy";
+const NO_SECRETS: &str = "stands for env-secrets, for which an external worker needs secrets = true in its rule of the policy";
 const NO_RUNNERS: &str =
     "stands for the command run, which needs a worker of release 0.7.0 or later with the sandbox";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
@@ -160,14 +156,10 @@ pub fn is_satisfied<'a>(
     required: (&str, &str),
 ) -> bool {
     let (required_name, _) = required;
-    // Both are checked elsewhere: `refusal_reason` handles the policy's rules, and an exclusive
-    // device is also required as a plain device.
-    if [ADMITTED_BY, EXCLUSIVE_DEVICE].contains(&required_name) {
+    // `refusal_reason` handles the policy's rules, an exclusive device is also required as a plain
+    // device, and the exec root only tells the worker where to run the action.
+    if [ADMITTED_BY, EXCLUSIVE_DEVICE, UNIQUE_EXEC_ROOT.0].contains(&required_name) {
         return true;
-    }
-    // The cache's exec root is not `/build`, which older workers would use.
-    if required == UNIQUE_EXEC_ROOT {
-        return offered.any(satisfies_unique_exec_root);
     }
     if required == CALL {
         return offered.any(|pair| pair == RUNNERS);
@@ -212,9 +204,6 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         Routing::IfOfferedElseObeyed => return Some(NO_IMAGES),
         Routing::IfOffered | Routing::Never => return None,
     }
-    if (name, value) == UNIQUE_EXEC_ROOT {
-        return Some(OLD_WORKER);
-    }
     if [CALL, JOBS].contains(&(name, value)) {
         return Some(NO_RUNNERS);
     }
@@ -238,13 +227,6 @@ pub fn advice(name: &str, value: &str) -> Option<&'static str> {
         | Rule::UsedElsewhere
         | Rule::Credential => None,
     }
-}
-
-/// Whether a worker that offers this pair may run actions that require [`UNIQUE_EXEC_ROOT`]. It
-/// must not fall back to `/build`. That holds if it knows the new path, if its operator has set an
-/// input root, or if it is a Mac, which mounts no exec root.
-fn satisfies_unique_exec_root(offered @ (name, _): (&str, &str)) -> bool {
-    offered == UNIQUE_EXEC_ROOT || name == INPUT_ROOT || satisfies(offered, (OS_FAMILY, "macos"))
 }
 
 fn is_same_host(offered: &str, required: &str) -> bool {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use crate::table::{FALSE, is_one_of};
 
-/// An action with secrets requires this pair. Workers of 0.2.0 do not offer it, and a node removes
-/// it from the offer of an external worker whose rule does not allow secrets.
+/// An action with secrets requires this pair. A node removes it from the offer of an external
+/// worker whose rule does not allow secrets.
 pub const TAKES_SECRETS: (&str, &str) = ("bbb-masking", "on");
 
 /// Whether `name` can be the environment variable of a secret.

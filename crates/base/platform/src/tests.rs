@@ -383,12 +383,7 @@ fn a_mac_has_the_names_that_clients_use() {
 }
 
 #[test]
-fn a_worker_of_0_2_0_serves_a_new_cache_only_if_its_exec_root_is_settled() {
-    let serves = |offered| is_satisfied([pair(offered)].into_iter(), UNIQUE_EXEC_ROOT);
-    let offers = ["OSFamily=linux", "OSFamily=macos", "InputRootAbsolutePath=/bbb-exec-root"];
-    assert_eq!(offers.map(serves), [false, true, true]);
-    let (name, path) = UNIQUE_EXEC_ROOT;
-    assert!(advice(name, path).unwrap().ends_with(&format!("InputRootAbsolutePath={path}")));
+fn a_client_cannot_require_internal_properties() {
     let of_client = [UNIQUE_EXEC_ROOT, DEDICATED].into_iter();
     assert_eq!(requirement(of_client, &ActionOptions::default()).count(), 0);
 }

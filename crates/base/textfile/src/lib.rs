@@ -9,8 +9,6 @@ mod bazelrc;
 mod starlark;
 mod systemd;
 
-use std::borrow::Cow;
-
 pub use assignments::{Assignment, assignments};
 pub use bazelrc::{BazelrcLine, bazelrc_lines};
 pub use starlark::{Starlark, StarlarkCall};
@@ -22,11 +20,7 @@ pub use systemd::{SystemdVariable, systemd_variables};
 /// Byte-order marks are dropped everywhere, because `cat` leaves them between files. Invalid
 /// sequences become U+FFFD, so a comment in another encoding does not make the file unusable.
 pub fn decode(bytes: &[u8]) -> String {
-    let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16(rest, u16::from_le_bytes)),
-        [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)),
-        _ => String::from_utf8_lossy(bytes),
-    };
+    let (text, ..) = encoding_rs::UTF_8.decode(bytes);
     // For valid UTF-8 this is the only allocation, so that a caller can zero the only copy of a
     // secret.
     let mut plain = String::with_capacity(text.len());
@@ -40,11 +34,6 @@ pub fn decode(bytes: &[u8]) -> String {
         }
     }
     plain
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
-    let units = bytes.as_chunks().0.iter().copied().map(unit);
-    char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
 }
 
 #[cfg(test)]

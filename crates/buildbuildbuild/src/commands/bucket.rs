@@ -130,7 +130,6 @@ impl Drop for ProgressBar {
 
 fn line(progress: MaintenanceProgress) -> String {
     match progress {
-        MaintenanceProgress::Waiting => "Waiting for all nodes to notice the upgrade".to_owned(),
         MaintenanceProgress::Importing { objects } => {
             format!("Added {objects} objects to the index")
         }

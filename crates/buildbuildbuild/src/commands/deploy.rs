@@ -17,6 +17,7 @@ use std::{collections::BTreeSet, net::SocketAddr, path::Path, time::Instant};
 
 use anyhow::Context as _;
 use bbb_client::{CLUSTER_FOLDER, ServerArgs, print};
+use bbb_work_wire::release;
 use futures::{StreamExt as _, stream};
 
 pub use self::machines::ListedMachine;
@@ -53,11 +54,6 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
     }
     let removals = Removal::plan(&mut folder, &args.remove).await?;
     let machines = inspect(&folder, &listed_before, args.here, !removals.is_empty()).await?;
-    for (machine, (_, installed)) in folder.machines.0.iter_mut().zip(&machines) {
-        if !args.here && listed_before.find(&machine.host).is_none() && machine.slots.is_none() {
-            machine.slots = slots_to_keep(&folder.flags, installed);
-        }
-    }
     let moved = own_address_to_replace(&folder, own_machine).filter(|_| listed_before.0.is_empty());
     if let Some((old, new)) = &moved {
         folder.server = folder.server.take().map(|server| server.replace(old, new));
@@ -129,6 +125,10 @@ async fn inspect(
                  no cluster; {UNCHANGED}. To change the bucket, stop all nodes first"
             );
         }
+        if installed.is_running && release::is_too_old(&installed.version) {
+            let refusal = release::node_refusal(&host.to_string(), &installed.version);
+            anyhow::bail!("{refusal}; {UNCHANGED}");
+        }
         all.push((host, installed));
     }
     Ok(all)
@@ -158,14 +158,6 @@ fn other_bucket<'a>(folder: &Folder, installed: &'a Installed) -> Option<&'a str
     let bucket = installed.variables.get("BBB_BUCKET")?.trim_end_matches('/');
     let own = folder.flags.bucket.as_deref().map(|it| it.trim_end_matches('/'));
     (Some(bucket) != own).then_some(bucket)
-}
-
-/// A machine that is in the cluster but not in the folder yet keeps its slots. The script of
-/// release 0.5.0 recorded them nowhere else.
-fn slots_to_keep(flags: &crate::flags::Flags, installed: &Installed) -> Option<String> {
-    installed.variables.get("BBB_BUCKET")?;
-    let slots = installed.variables.get("BBB_WORKER_SLOTS");
-    slots.filter(|slots| Some(*slots) != flags.worker_slots.as_ref()).cloned()
 }
 
 /// Without `--tls_names`, `init` gives clients the address of the machine on which it runs. Returns

@@ -23,18 +23,16 @@ use crate::flags::{
     variable_of,
 };
 
-/// The file of settings, and its names in release 0.5.0, which are links to it.
 pub(super) const SETTINGS: &str = "cluster.env";
-pub(super) const OTHER_MACHINES: &str = "other-machines.env";
+/// A link to [`SETTINGS`], or a file with the flags that suit only this machine too.
 pub(super) const THIS_MACHINE: &str = "this-machine.env";
 pub(super) const SETTINGS_HEADER: &str =
     "# Each BBB_ variable sets the flag of that name; see buildbuildbuild --help.\n";
 pub(super) const ADMIN_FILE: &str = "admin.env";
 
 /// The files with secrets that `init`, `init --renew` or `deploy` may write into the folder.
-const SECRET_FILES: [&str; 9] = [
+const SECRET_FILES: [&str; 8] = [
     SETTINGS,
-    OTHER_MACHINES,
     THIS_MACHINE,
     ADMIN_FILE,
     "bazelrc",
@@ -158,18 +156,16 @@ fn write_with_settings(
     };
     let (shared, own) =
         (env_file(flags, inherited, suits_all)?, env_file(flags, inherited, |_| true)?);
-    let mut links = Vec::from_iter(is_cluster.then_some(OTHER_MACHINES));
-    if own == shared {
-        links.push(THIS_MACHINE);
-    } else {
-        files.push((THIS_MACHINE, own));
-    }
+    let is_link = own == shared;
+    files.extend((!is_link).then_some((THIS_MACHINE, own)));
     files.push((SETTINGS, shared));
-    refuse_existing(dir, links.iter().copied())?;
+    refuse_existing(dir, [THIS_MACHINE].into_iter())?;
     write_all(dir, &files)?;
-    links.into_iter().try_for_each(|link| {
-        symlink(SETTINGS, dir.join(link)).with_context(|| format!("cannot make the link {link}"))
-    })
+    if is_link {
+        symlink(SETTINGS, dir.join(THIS_MACHINE))
+            .with_context(|| format!("cannot make the link {THIS_MACHINE}"))?;
+    }
+    Ok(())
 }
 
 /// An error says whether it is about the user's flags, or about one that was added to `sources`.

@@ -37,7 +37,7 @@ pub(super) fn remember_cache_size(cache_dir: &Path, bytes: u64) -> io::Result<()
     let path = cache_dir.join(CACHE_SIZE_FILE);
     let total_path = cache_dir.join(FILE_SYSTEM_SIZE_FILE);
     if !path.exists() || !total_path.exists() {
-        // A full disk must not keep a node with the cache of an earlier release from starting.
+        // A full disk must not keep a node from starting whose cache lacks only this file.
         let _ = fs::write(total_path, format!("{}\n", total_bytes(cache_dir)?));
     }
     if path.exists() { Ok(()) } else { fs::write(path, format!("{bytes}\n")) }

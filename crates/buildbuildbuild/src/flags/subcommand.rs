@@ -132,11 +132,11 @@ pub struct DeployArgs {
     /// Drain these machines, and delete their secrets
     #[arg(long, value_name = "HOST", num_args = 1.., value_delimiter = ',')]
     pub(crate) remove: Vec<ListedMachine>,
-    /// The program to install, of any release [default: this program]
+    /// The program to install, such as that of the last release [default: this program]
     #[arg(long, value_name = "FILE")]
     pub(crate) binary: Option<PathBuf>,
     /// Only check the machines, and show what would change
-    #[arg(long = "dry_run", alias = "dry-run")]
+    #[arg(long = "dry_run")]
     pub(crate) dry_run: bool,
     /// Install on this machine alone, without ssh
     #[arg(long, conflicts_with_all = ["machines", "remove"])]
@@ -171,7 +171,7 @@ pub struct BucketArgs {
     /// With check: rebuild the index from the data, without what is damaged
     #[arg(long)]
     pub(crate) repair: bool,
-    /// With upgrade: go on although members of an old release seem to run
+    /// With upgrade: go on although nodes seem to use the bucket
     #[arg(long)]
     pub(crate) force: bool,
 }

@@ -61,11 +61,8 @@ pub(super) fn joined(causes: impl Iterator<Item = String>) -> Option<String> {
     causes.reduce(|all, one| format!("{all}; {one}"))
 }
 
-/// Whether a member advertises a kind. Earlier releases advertise only the state of their disk.
-pub(super) fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
+pub(super) const fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
     load.findings & kind.bit != 0
-        || load.disk_full && *kind == kinds::DISK_FULL
-        || load.disk_failing && *kind == kinds::DISK_FAILING
 }
 
 /// Merges the findings of the node `name`, whose diagnoses `own` gives, with those of the other
@@ -114,12 +111,5 @@ mod tests {
         let finding =
             Finding { kind: &kinds::DISK_FULL, nodes, cause: None, remedy: String::new() };
         assert_eq!(finding.title(), "The disk is full on n1, n2, n3 and 2 more");
-    }
-
-    #[test]
-    fn the_full_disk_of_an_earlier_release_is_a_finding() {
-        let load = MemberLoad { disk_full: true, ..MemberLoad::default() };
-        let found: Vec<_> = kinds::ALL.iter().filter(|kind| advertises(&load, kind)).collect();
-        assert_eq!(found, [&&kinds::DISK_FULL]);
     }
 }

@@ -1,10 +1,9 @@
 //! The health check of all workers. Every node polls the scheduler for their state, so that
 //! `status` on any node can name a bad worker and the cause.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use bbb_distrust::Distrust;
-use bbb_platform::{UNIQUE_EXEC_ROOT, WRONG_DEFAULT_IMAGE};
+use bbb_platform::WRONG_DEFAULT_IMAGE;
 use bbb_scheduler::{Snapshot, WorkerState, is_external};
 use bbb_sync::lock;
 use tokio::time::sleep;
@@ -29,7 +28,6 @@ pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::FILES_DELETED,
     &kinds::SHARED_PORTS,
     &kinds::NO_LIMITS,
-    &kinds::OLD_WORKER,
     &kinds::WORKER_FAILING,
     &kinds::DEFAULT_IMAGE_DIFFERS,
     &kinds::DUPLICATE_WORKER,
@@ -50,7 +48,7 @@ pub(super) struct Fleet {
 }
 
 /// Reports on the workers until the future is dropped.
-pub(super) async fn watch(scheduler: SchedulerHandle, distrust: Arc<Distrust>, health: NodeHealth) {
+pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
     loop {
         sleep(CHECK_EVERY).await;
         let local_snapshot = scheduler.snapshot_if_leader().await;
@@ -59,14 +57,7 @@ pub(super) async fn watch(scheduler: SchedulerHandle, distrust: Arc<Distrust>, h
             Some(snapshot) => Ok(snapshot),
             None => scheduler.dispatch().snapshot().await,
         };
-        let Ok(mut snapshot) = snapshot else { continue };
-        if distrust.exec_root.is_unique() {
-            for old in
-                snapshot.workers.iter_mut().filter(|it| !it.offer.satisfies(UNIQUE_EXEC_ROOT))
-            {
-                old.findings.insert(kinds::OLD_WORKER.id.into(), "it runs 0.2.0 or earlier".into());
-            }
-        }
+        let Ok(snapshot) = snapshot else { continue };
         let fleet = Fleet::of(&snapshot, is_leader);
         for (kind, cause) in &fleet.leader_findings {
             health.report(kind, cause.clone().filter(|_| is_leader));

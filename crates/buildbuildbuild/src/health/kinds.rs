@@ -78,7 +78,6 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &SHARED_PORTS,
     &MIXED_ARCHITECTURES,
     &MIXED_SANDBOXES,
-    &OLD_WORKER,
     &NO_LIMITS,
     &NODE_UNREACHABLE,
     &NEAR_LIMIT,
@@ -367,15 +366,6 @@ pub(crate) const MIXED_SANDBOXES: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Workers of one pool have different sandboxes, so a cached result depends on the worker that ran its action",
     remedy: "Give them the same flags, or each group its own --pool=NAME. Then run buildbuildbuild distrust now.",
-};
-
-pub(crate) const OLD_WORKER: FindingKind = FindingKind {
-    bit: 1 << 38,
-    id: "old_worker",
-    state: HealthState::Degraded("old worker"),
-    severity: Severity::Warning,
-    title: "No action can run on {nodes}, whose release does not know this cache's exec root",
-    remedy: "Upgrade the worker, or start it with --platform=InputRootAbsolutePath=/bbb-exec-root.",
 };
 
 pub(crate) const NO_LIMITS: FindingKind = FindingKind {

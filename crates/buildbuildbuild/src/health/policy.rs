@@ -43,7 +43,7 @@ pub(super) async fn watch(health: NodeHealth) {
 }
 
 /// Describes the groups of members with the same fingerprint, the largest first. Returns `None` if
-/// all agree. Members of earlier releases advertise no fingerprint, and are left out.
+/// all agree. A member that has not advertised a fingerprint yet is left out.
 fn describe_differences<'a>(
     members: impl Iterator<Item = (&'a str, Option<u64>)>,
 ) -> Option<String> {
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_grouped_by_policy_and_earlier_releases_are_left_out() {
+    fn members_are_grouped_by_policy_and_those_without_a_fingerprint_are_left_out() {
         let mut members = vec![("old", None), ("b", Some(7)), ("c", Some(7))];
         assert_eq!(describe_differences(members.iter().copied()), None);
         members.splice(0..0, [("bare", Some(NO_POLICY)), ("a", Some(5))]);

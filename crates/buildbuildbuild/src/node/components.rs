@@ -323,9 +323,7 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
             0
         },
         is_preemptible: settings.placement.is_preemptible,
-        // This release understands the scheduler's messages `Warm` and `Probe`.
         can_warm: true,
-        can_probe: true,
         gives_network: settings.sandbox_network,
         capacity: Demand {
             millicpus: 1000 * settings.cores as u64,

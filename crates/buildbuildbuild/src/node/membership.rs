@@ -71,7 +71,6 @@ impl AdvertisedProperties {
             platform: settings.platform.iter().cloned().collect(),
             zone: settings.placement.zone.clone(),
             is_preemptible: settings.placement.is_preemptible,
-            knows_distinct_times: true,
             ..MemberProperties::default()
         };
         let load = watch::Sender::new(MemberLoad::default());

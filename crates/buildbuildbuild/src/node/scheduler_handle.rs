@@ -107,9 +107,8 @@ pub(crate) fn pool_loads(snapshot: &Snapshot) -> BTreeMap<&str, PoolRow> {
         let load =
             loads.entry(pools(queue.requirement.iter()).next().unwrap_or_default()).or_default();
         // Workers lease more actions than they have slots, and those that wait for a slot count as
-        // queued. A leader of an earlier release does not report `without_slot`, so the number is
-        // also capped at the slots.
-        let running = (queue.executing.saturating_sub(queue.without_slot) as u64).min(queue.slots);
+        // queued.
+        let running = queue.executing.saturating_sub(queue.without_slot) as u64;
         load.running += running;
         load.queued += (queue.queued + queue.executing) as u64 - running;
     }

@@ -8,7 +8,7 @@ use axum::{
     http::StatusCode,
 };
 use bbb_rows::PoolRow;
-use bbb_scheduler::{QueueState, Snapshot, WorkerState, findings::DISK_HANGS};
+use bbb_scheduler::{Snapshot, WorkerState, findings::DISK_HANGS};
 use bbb_tracker::pools;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -64,12 +64,6 @@ fn demand(snapshot: &Snapshot, pool: &str, unfit_nodes: &[&str]) -> SlotDemand {
         .queues
         .iter()
         .filter(|queue| pools(queue.requirement.iter()).next().unwrap_or_default() == pool);
-    // A leader of an earlier release reports `wanted_slots` as 0. Each action then counts as one
-    // slot.
-    let wanted = |queue: &QueueState| match queue.wanted_slots {
-        0 => (queue.queued + queue.executing) as u64,
-        wanted => wanted,
-    };
     let workers = snapshot
         .workers
         .iter()
@@ -84,7 +78,7 @@ fn demand(snapshot: &Snapshot, pool: &str, unfit_nodes: &[&str]) -> SlotDemand {
     // they use.
     let with_jobs = workers.clone().filter(|it| it.serves_job() && !it.draining && !is_unfit(it));
     let job_slots: u64 = with_jobs.map(|it| u64::from(it.offer.slots)).sum();
-    let wanted_slots = queues.map(wanted).sum::<u64>().max(job_slots);
+    let wanted_slots = queues.map(|queue| queue.wanted_slots).sum::<u64>().max(job_slots);
     let is_idle = |it: &&WorkerState| it.busy == 0 && !it.serves_job() && !it.draining;
     let name = |worker: &WorkerState| worker.offer.name.clone();
     SlotDemand {
@@ -100,6 +94,8 @@ fn demand(snapshot: &Snapshot, pool: &str, unfit_nodes: &[&str]) -> SlotDemand {
 #[cfg(test)]
 mod tests {
     use bbb_scheduler::{Platform, RunnerState, WorkerOffer};
+
+    use bbb_scheduler::QueueState;
 
     use super::*;
 
@@ -132,10 +128,11 @@ mod tests {
             calls: 0,
             runners: Vec::new(),
         };
-        let queue = |queued, executing, wanted_slots| QueueState {
+        let queue = |queued, executing: usize, wanted_slots| QueueState {
             requirement: gpu.clone(),
             queued,
             executing,
+            without_slot: executing.saturating_sub(4),
             slots: 4,
             wanted_slots,
             ..QueueState::default()
@@ -146,7 +143,7 @@ mod tests {
                 worker("leaving", &gpu, 0, true),
                 worker("idle", &Platform::default(), 0, false),
             ],
-            queues: vec![queue(98, 6, 14), queue(3, 0, 0)],
+            queues: vec![queue(98, 6, 14), queue(3, 0, 3)],
             ..Snapshot::default()
         };
         // Of the 6 executing actions, 2 have no slot and count as queued.

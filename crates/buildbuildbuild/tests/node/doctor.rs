@@ -357,7 +357,7 @@ fn names_a_config_that_caches_local_results_for_an_image() {
     let platform = "--host_platform=//a:linux --extra_execution_platforms=//a:linux";
     let safe = format!("{platform}\nbuild:remote --noremote_upload_local_results --disk_cache=\n");
     for (rest, text) in [
-        (format!("--platforms=//a:linux {platform}\r\n"), "version 0.3.0"),
+        (format!("--platforms=//a:linux {platform}\r\n"), "--config=remote caches local"),
         (platform.to_owned(), "--config=remote caches local"),
         (format!("{safe}test:x --config=remote --remote_upload_local_results"), "=x caches local"),
         (format!("{safe}build --config=remote --disk_cache=/a"), "Bazel caches local"),
@@ -376,16 +376,14 @@ fn names_a_config_that_caches_local_results_for_an_image() {
 }
 
 #[test]
-fn recognizes_the_block_of_0_4_0_and_checks_each_named_config() {
+fn names_a_toolchain_that_ignores_cc_and_checks_each_named_config() {
     let folder = DoctorFolder::new();
     let block = "build:remote --remote_cache=grpc://node:0\r
 build:remote --host_platform=//a:linux --extra_execution_platforms=//a:linux\r
 build:remote --noremote_upload_local_results --disk_cache=  # A remark.\r
 build:remote --host_cpu=k8\r\n";
-    for flag in ["extra_toolchains=//a:cc", "remote_default_exec_properties=container-image=a"] {
-        folder.write("rc", &format!("{block}build:remote --{flag}"));
-        folder.expect("--bazelrc=rc", "warning bazelrc", "version 0.4.0");
-    }
+    folder.write("rc", &format!("{block}build:remote --extra_toolchains=//a:cc"));
+    folder.expect("--bazelrc=rc", "warning bazelrc", "ignores CC");
     let other = block.replace(":remote", ":arm").replace("//a", "//b");
     folder.write("rc", &format!("{block}{other}build:arm --disk_cache=/a"));
     folder.expect("--bazelrc=rc", "error bazelrc", "--config=arm caches local results for //b");

@@ -49,7 +49,7 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     )
     .unwrap();
     let mut nodes = Vec::new();
-    for name in ["this-machine.env", "other-machines.env"] {
+    for name in ["this-machine.env", "cluster.env"] {
         let config = format!("--config={}", path(name).display());
         nodes.push(Node::start(&[&config, "--bind_port=0"]).await);
     }
@@ -152,11 +152,12 @@ fn deploy_names_what_is_wrong_with_a_folder_before_it_calls_a_machine() {
     let settings = fs::read_to_string(folder.path().join("cluster.env")).unwrap();
     fs::write(folder.path().join("cluster.env"), format!("BBB_ZONE=a # b\n{settings}")).unwrap();
     assert!(deploy(&["a"]).contains("line 1: the comment would be a part of the value"));
-    // `sed -i` replaces a link by a file.
-    fs::remove_file(folder.path().join("other-machines.env")).unwrap();
     fs::write(folder.path().join("other-machines.env"), "BBB_WORKER_SLOT=1\n").unwrap();
-    assert!(deploy(&["a"]).contains("differ; keep the one with your settings"));
+    assert!(deploy(&["a"]).contains("differ; put your settings into the first"));
     fs::remove_file(folder.path().join("cluster.env")).unwrap();
+    assert!(deploy(&["a"]).contains("is a folder for install.sh; rename other-machines.env"));
+    fs::rename(folder.path().join("other-machines.env"), folder.path().join("cluster.env"))
+        .unwrap();
     assert!(deploy(&["a"]).contains("line 1: unknown flag"));
 }
 
@@ -229,7 +230,7 @@ fn the_service_gets_the_settings_with_which_init_ran() {
         &variables,
         &[&["init", "--dir=i", "--drain_timeout=10m"], &flags[..]].concat(),
     );
-    let service = service_settings(&here.join("i/other-machines.env"));
+    let service = service_settings(&here.join("i/cluster.env"));
     for text in [&own, &service] {
         for line in [
             "\nendpoint=http://127.0.0.1:9/s3\n",

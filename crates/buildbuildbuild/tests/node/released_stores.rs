@@ -55,7 +55,7 @@ async fn bucket_format_1_opens_whole_after_an_upgrade_and_a_rebuilt_index() {
         assert!(output.status.success() && text.contains(expected), "{output:?}");
     };
     run(&["check"], "Nothing is damaged");
-    // What a crashed member of an old release leaves behind.
+    // What a crashed member leaves behind.
     let old_member = bucket.join("v1/meta/nodes/crashed");
     fs::create_dir_all(old_member.parent().unwrap()).unwrap();
     fs::write(&old_member, [0; 32]).unwrap();

@@ -46,8 +46,6 @@ pub struct MemberProperties {
     /// Whether the node's machine may be taken away at any time. It then owns digests only if no
     /// other member of its zone does.
     pub is_preemptible: bool,
-    /// Whether the node knows that inputs can have other times than in 0.4.0.
-    pub knows_distinct_times: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: MemberLoad,
 }

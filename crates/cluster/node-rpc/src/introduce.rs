@@ -22,6 +22,7 @@ use bbb_membership::{
     MemberProperties, OwnProperties,
 };
 use bbb_sync::lock;
+use bbb_work_wire::release;
 use tokio::{sync::watch, time::Instant};
 use tonic::Code;
 
@@ -123,7 +124,8 @@ impl Introductions {
         request: proto::IntroduceRequest,
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
         let introduction = request.introduction.unwrap_or_default();
-        self.validate(&me, &introduction).await?;
+        let properties = MemberProperties::from(request.properties.unwrap_or_default());
+        self.validate(&me, &introduction, &properties).await?;
         let longest_pause = Duration::from_secs(request.longest_pause_s.into());
         let mut pending = None;
         if let Some(from) = wire::read_member(&introduction) {
@@ -135,7 +137,7 @@ impl Introductions {
                 pending = self.writers.list_own();
             }
             if let Some(callback) = self.on_introduced.get() {
-                callback(&from, request.properties.unwrap_or_default().into());
+                callback(&from, properties);
             }
             let series = introduction.position.map(|position| position.series);
             // Only an outgoing introduction starts to follow a pack series, or makes up for missed
@@ -214,13 +216,17 @@ impl Introductions {
         }
     }
 
-    /// Checks a node's protocol version and that its mark is in this node's bucket.
+    /// Checks a node's release and protocol version, and that its mark is in this node's bucket.
     async fn validate(
         &self,
         me: &MemberId,
         introduction: &proto::Introduction,
+        MemberProperties { version, .. }: &MemberProperties,
     ) -> Result<(), IntroduceError> {
         let proto::Introduction { protocol, name, bucket_mark, .. } = introduction;
+        if release::is_too_old(version) {
+            return Err(IntroduceError::Refused(release::node_refusal(name, version)));
+        }
         if *protocol != PROTOCOL {
             return Err(IntroduceError::Refused(format!(
                 "{name} speaks version {protocol} of the nodes' protocol, {} speaks {PROTOCOL}: \
@@ -289,7 +295,8 @@ impl Introduce for Introductions {
             let what = format!("expected the node {to}, but {:?} answered", introduction.name);
             return Err(IntroduceError::Unreachable(what.into()));
         }
-        self.validate(&me.id, &introduction).await?;
+        let properties = MemberProperties::from(response.properties.unwrap_or_default());
+        self.validate(&me.id, &introduction, &properties).await?;
         if let Some(member) = wire::read_member(&introduction) {
             self.register_peer(&member, &introduction, response.knows_pending, Duration::ZERO);
             if let Some(pending) = &response.pending
@@ -305,7 +312,7 @@ impl Introduce for Introductions {
             self.bucket.follow(position.into(), relied_on_until);
             lock(&self.followed_series).insert(to.clone(), position.series);
         }
-        Ok(response.properties.unwrap_or_default().into())
+        Ok(properties)
     }
 
     /// The id of this node's pack series, or 0 without one. A new series thus repeats all

@@ -37,7 +37,7 @@ impl From<MemberProperties> for proto::Properties {
             unfit: properties.unfit,
             zone: properties.zone,
             is_preemptible: properties.is_preemptible,
-            knows_distinct_times: properties.knows_distinct_times,
+            knows_distinct_times: true,
             load: Some(proto::Load {
                 running: load.running,
                 queued: load.queued,
@@ -66,7 +66,6 @@ impl From<proto::Properties> for MemberProperties {
             unfit: message.unfit,
             zone: message.zone,
             is_preemptible: message.is_preemptible,
-            knows_distinct_times: message.knows_distinct_times,
             load: MemberLoad {
                 running: load.running,
                 queued: load.queued,

@@ -12,6 +12,7 @@ mod findings;
 mod operations;
 pub mod proto;
 mod read;
+pub mod release;
 mod runners;
 #[cfg(test)]
 mod tests;

@@ -296,7 +296,6 @@ impl Read<proto::Offer> for WorkerOffer {
             is_isolated: message.is_isolated,
             is_preemptible: message.is_preemptible,
             can_warm: message.can_warm,
-            can_probe: message.can_probe,
             gives_network: message.gives_network,
             process_id: message.process_id,
         })
@@ -327,31 +326,17 @@ impl Read<proto::Report> for FromWorker {
     fn read(message: proto::Report) -> Result<Self, Malformed> {
         use proto::report::Report;
         let lease = Lease(message.lease);
-        // Newer kinds of report are optional fields, and are checked first. They come with a
-        // placeholder in `report`, for older schedulers.
-        if let Some(text) = message.activity {
-            return Ok(Self::Activity(lease, text.into()));
-        }
-        if let Some(is_waiting) = message.awaits_image {
-            return Ok(Self::AwaitsImage(lease, is_waiting));
-        }
-        if let Some(findings) = message.findings {
-            return Ok(Self::Findings(findings.into()));
-        }
-        if let Some(runners) = message.runners {
-            return Ok(Self::Runners(runners.into()));
-        }
         if let Some(last_received) = message.refuses_calls_after {
             return Ok(Self::RefusesCalls(Lease(last_received)));
         }
-        if let Some(slots) = message.slots {
-            return Ok(Self::Slots(slots));
-        }
-        if let Some(measurement) = message.measurement {
-            return Ok(Self::Ran(lease, measurement.into()));
-        }
         Ok(match message.report.ok_or(Malformed("report"))? {
             Report::Progress(progress) => Self::Progress(lease, read(progress)?),
+            Report::Activity(text) => Self::Activity(lease, text.into()),
+            Report::AwaitsImage(is_waiting) => Self::AwaitsImage(lease, is_waiting),
+            Report::Findings(findings) => Self::Findings(findings.into()),
+            Report::Runners(runners) => Self::Runners(runners.into()),
+            Report::Slots(slots) => Self::Slots(slots),
+            Report::Measurement(measurement) => Self::Ran(lease, measurement.into()),
             Report::Staged(proto::Staged { needed_bytes, fetched_bytes }) => {
                 Self::Staged(lease, Staged { needed_bytes, fetched_bytes })
             }

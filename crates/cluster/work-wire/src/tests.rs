@@ -306,3 +306,12 @@ fn rejects_malformed_messages() {
     message.stage = None;
     assert_eq!(read::<Arc<OperationState>, _>(message), Err(Malformed("stage")));
 }
+
+#[test]
+fn a_later_report_in_a_message_replaces_the_progress_before_it() {
+    let encoded = |report| prost::Message::encode_to_vec(&FromWorker::write(report).unwrap());
+    let activity = FromWorker::Activity(Lease(5), "pulling".into());
+    let both = [FromWorker::Progress(Lease(5), Progress::Fetching), activity.clone()].map(encoded);
+    let message: proto::Report = prost::Message::decode(&*both.concat()).unwrap();
+    assert_eq!(FromWorker::read(message).unwrap(), activity);
+}

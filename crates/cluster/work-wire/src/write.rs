@@ -108,17 +108,13 @@ impl std::fmt::Debug for proto::Secret {
 impl From<&Submission> for proto::Submission {
     fn from(submission: &Submission) -> Self {
         let part = |part: &InputPart| proto::InputPart { key: part.key, bytes: part.bytes };
-        // These properties have a field of their own, which a scheduler of 0.2.0 ignores. In the
-        // requirement, they would make it find no worker.
-        let (exclusive_devices, requirement) = (properties(&submission.requirement).into_iter())
-            .partition(|property| property.name == bbb_scheduler::EXCLUSIVE_DEVICE);
         let mut message = Self {
             instance_name: submission.key.instance.to_string(),
             action: Some(digest(submission.key.action)),
             restrictions: restrictions(&submission.key.restrictions),
             mergeable: submission.mergeable,
-            requirement,
-            exclusive_devices,
+            requirement: properties(&submission.requirement),
+            exclusive_devices: Vec::new(),
             trust_epoch: submission.trust_epoch,
             has_distinct_times: submission.has_distinct_times,
             timeout_ms: ms(submission.timeout),
@@ -296,7 +292,7 @@ impl From<WorkerOffer> for proto::Offer {
             is_isolated: offer.is_isolated,
             is_preemptible: offer.is_preemptible,
             can_warm: offer.can_warm,
-            can_probe: offer.can_probe,
+            can_probe: true,
             gives_network: offer.gives_network,
             process_id: offer.process_id,
         }
@@ -327,39 +323,19 @@ impl From<Outcome> for proto::Outcome {
 impl Write<proto::Report> for FromWorker {
     fn write(self) -> Option<proto::Report> {
         use proto::report::Report;
-        // Newer kinds of report go in optional fields. An older scheduler would refuse a message
-        // without `report`, so they come with a harmless `Progress`.
-        let mut message = proto::Report::default();
+        let mut refuses_calls_after = None;
         let (lease, report) = match self {
             Self::Alive => return None,
-            Self::Activity(lease, text) => {
-                message.activity = Some(text.to_string());
-                (lease.0, Report::Progress(proto::Progress::Fetching.into()))
-            }
-            Self::AwaitsImage(lease, is_waiting) => {
-                message.awaits_image = Some(is_waiting);
-                (lease.0, Report::Progress(proto::Progress::Fetching.into()))
-            }
-            Self::Findings(findings) => {
-                message.findings = Some(findings.into());
-                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
-            }
-            Self::Runners(runners) => {
-                message.runners = Some(runners.into());
-                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
-            }
+            Self::Activity(lease, text) => (lease.0, Report::Activity(text.to_string())),
+            Self::AwaitsImage(lease, is_waiting) => (lease.0, Report::AwaitsImage(is_waiting)),
+            Self::Findings(findings) => (NO_LEASE, Report::Findings(findings.into())),
+            Self::Runners(runners) => (NO_LEASE, Report::Runners(runners.into())),
             Self::RefusesCalls(last_received) => {
-                message.refuses_calls_after = Some(last_received.0);
+                refuses_calls_after = Some(last_received.0);
                 (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
             }
-            Self::Slots(slots) => {
-                message.slots = Some(slots);
-                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
-            }
-            Self::Ran(lease, measurement) => {
-                message.measurement = Some(measurement.into());
-                (lease.0, Report::Progress(proto::Progress::Uploading.into()))
-            }
+            Self::Slots(slots) => (NO_LEASE, Report::Slots(slots)),
+            Self::Ran(lease, measurement) => (lease.0, Report::Measurement(measurement.into())),
             Self::Progress(lease, progress) => {
                 (lease.0, Report::Progress(proto::Progress::from(progress).into()))
             }
@@ -376,7 +352,7 @@ impl Write<proto::Report> for FromWorker {
                 (NO_LEASE, Report::Draining(proto::Draining { cannot_store: true }))
             }
         };
-        Some(proto::Report { lease, report: Some(report), ..message })
+        Some(proto::Report { lease, report: Some(report), refuses_calls_after })
     }
 }
 

@@ -209,8 +209,8 @@ impl PullState {
         let pulled = &*self.images.entry(reference.clone()).or_insert(pulled);
         let named = pulled.image.documents.first().ok_or_else(|| {
             PullError::Refused(format!(
-                "the manifest and configuration of {} are too large, or only a node of 0.2.0 has \
-                 read them",
+                "the manifest and configuration of {} are too large, or are not stored and the \
+                 registry has not sent them",
                 pulled.image.digest_reference
             ))
         })?;

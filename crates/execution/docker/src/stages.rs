@@ -6,9 +6,11 @@ use std::{io, sync::Arc};
 
 use bbb_dyn_async::dyn_async;
 use bbb_images::SourceOf;
+use bbb_reapi::status::Code;
 use bbb_sandbox_api::Sandbox;
 use bbb_worker::{
-    CommandRunner, Error, FinishedCommand, LoadedAction, Note, PreparedAction, Stager, TaskReporter,
+    CommandRunner, Error, FinishedCommand, LoadedAction, Note, PreparedAction, RetryCause, Stager,
+    TaskReporter,
 };
 use tokio::sync::mpsc;
 
@@ -42,15 +44,16 @@ impl Docker {
     async fn admit(&self, loaded: &LoadedAction) -> Result<(), Error> {
         if !loaded.task.submission.key.restrictions.may_run_containers {
             let why = "the action asks for Docker, which needs the right containers in the \
-                       client's rule of the policy, and a release after 0.2.0 on all nodes";
-            return Err(Error::Denied(why.into()));
+                       client's rule of the policy";
+            return Err(Error::Refused(Code::PermissionDenied, why.into()));
         }
         if loaded.gets_network(self.has_default_network)
             && let Some(why) = self.sandbox.bridge_refusal().await
         {
-            return Err(Error::Unsuitable(format!(
-                "an action with Docker reaches the network only through a bridge: {why}"
-            )));
+            return Err(Error::Retry(
+                RetryCause::WorkerSettings,
+                format!("an action with Docker reaches the network only through a bridge: {why}"),
+            ));
         }
         Ok(())
     }
@@ -99,7 +102,12 @@ impl<T> WithDocker<T> {
     }
 
     fn docker_for(&self, loaded: &LoadedAction) -> Result<Option<&Docker>, Error> {
-        let lacking = || Error::Unsuitable("the worker has no --sandbox_containers".into());
+        let lacking = || {
+            Error::Retry(
+                RetryCause::WorkerSettings,
+                "the worker has no --sandbox_containers".into(),
+            )
+        };
         loaded.options.uses_docker.then(|| self.docker.as_deref().ok_or_else(lacking)).transpose()
     }
 }
@@ -119,7 +127,7 @@ impl<S: Stager> Stager for WithDocker<S> {
         let mut prepared = self.inner.stage(loaded, report).await?;
         if !prepared.has_image() {
             let why = "an action with Docker needs a container-image that has dockerd";
-            return Err(Error::Unsuitable(why.into()));
+            return Err(Error::Retry(RetryCause::WorkerSettings, why.into()));
         }
         if requested_user.is_some_and(|user| !user.split(':').all(|id| matches!(id, "0" | "root")))
         {

@@ -17,12 +17,14 @@ use bbb_platform::{
     names::{IMAGE, INPUT_ROOT, REGISTRY_PASSWORD, REGISTRY_USERNAME, USE_ENTRYPOINT},
     redacted,
 };
-use bbb_reapi::{Invalid, Properties};
+use bbb_reapi::{Invalid, Properties, status::Code};
 use bbb_registry::{Image, ImageRequest, ImageSource, PullCredentials, PullError, Reference};
 use bbb_sandbox::User;
 use bbb_scheduler::{IMAGE_PART_BYTES, Submission, Task};
 use bbb_sync::lock;
-use bbb_worker::{Error, LoadedAction, Note, PreparedAction, StagedImage, Stager, TaskReporter};
+use bbb_worker::{
+    Error, LoadedAction, Note, PreparedAction, RetryCause, StagedImage, Stager, TaskReporter,
+};
 use tokio::time::{self, Instant};
 
 use crate::{ImageError, ImageProgress, PinnedImage, UnpackedImages, accounts::Accounts};
@@ -90,7 +92,7 @@ impl<S: Stager> Stager for ImageStager<S> {
         let options = &loaded.options;
         let Some(images) = &self.images else {
             if options.image.is_some() || options.user.is_some() {
-                return Err(Error::Unsuitable(
+                return Err(Error::Retry(RetryCause::WorkerSettings,
                     "worker cannot run actions in images, or as other users; it needs the sandbox with overlays".into(),
                 ));
             }
@@ -176,8 +178,12 @@ impl Images {
         let got = await_image(getting, &advanced_at, report).await?;
         let (image, files) = got.map_err(|error| match error {
             ImageError::Pull(error) => pull_error(error),
-            ImageError::Broken(why) => Error::Refused(format!("cannot use {name}: {why}")),
-            ImageError::TooLarge(why) => Error::Unsuitable(format!("cannot use {name}: {why}")),
+            ImageError::Broken(why) => {
+                Error::Refused(Code::FailedPrecondition, format!("cannot use {name}: {why}"))
+            }
+            ImageError::TooLarge(why) => {
+                Error::Retry(RetryCause::WorkerSettings, format!("cannot use {name}: {why}"))
+            }
             error => Error::fault(format!("prepare {name}"), error),
         })?;
         let was_awaited = lock(&reported_at).is_some();
@@ -246,9 +252,9 @@ impl ReadyImage {
 
 fn entrypoint(image: &Image) -> Result<Vec<String>, Error> {
     image.entrypoint.clone().ok_or_else(|| {
-        Error::Refused(format!(
-            "{USE_ENTRYPOINT}: the entry point of {} is malformed, or only a node of 0.2.0 has read \
-             the image; that needs an upgraded cluster and one answer from the registry",
+        Error::Refused(Code::FailedPrecondition, format!(
+            "{USE_ENTRYPOINT}: the entry point of {} is malformed, or is not stored and the registry \
+             has not sent it",
             image.digest_reference
         ))
     })
@@ -322,7 +328,7 @@ fn pull_error(error: PullError) -> Error {
     match error {
         PullError::Invalid(what) => Invalid::new(format!("platform.{IMAGE}"), what).into(),
         PullError::Absent(why) | PullError::Refused(why) | PullError::Unreachable(why) => {
-            Error::Refused(why)
+            Error::Refused(Code::FailedPrecondition, why)
         }
         PullError::Storage(error) => Error::fault("store the image", error),
     }

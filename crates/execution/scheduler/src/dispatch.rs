@@ -165,8 +165,7 @@ pub struct QueueState {
     pub queued: usize,
     /// The number of operations assigned to workers.
     pub executing: usize,
-    /// How many of those have no slot yet: they are prefetched, or wait for their image. 0 from a
-    /// scheduler of an earlier version.
+    /// How many of those have no slot yet: they are prefetched, or wait for their image.
     pub without_slot: usize,
     /// The age of the oldest queued operation.
     pub oldest_wait: Duration,
@@ -174,7 +173,7 @@ pub struct QueueState {
     pub slots: u64,
     /// The slots that would finish the operations within
     /// [`Limits::slot_wait`](crate::core::Limits), and at least those in use on workers that are
-    /// not draining. 0 only from a scheduler of an earlier version.
+    /// not draining.
     pub wanted_slots: u64,
     /// Whether no worker can run them, but an autoscaler is expected to start one.
     pub is_asleep: bool,

@@ -27,16 +27,14 @@ pub struct WorkerOffer {
     pub prefetch: u32,
     /// The processors and the memory that its tasks may ask for.
     pub capacity: Demand,
-    /// How long the worker had been running when it attached. `None` for a worker of an earlier
-    /// version.
+    /// How long the worker had been running when it attached. `None` if that is not known.
     pub uptime: Option<Duration>,
     /// Whether it was already draining when it attached.
     pub is_draining: bool,
     /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the
-    /// default image. Empty for a worker of an earlier version.
+    /// default image.
     pub tools: String,
-    /// The flags that change what its commands see, and that are in no result's key. Empty for a
-    /// worker of 0.3.0 or earlier.
+    /// The flags that change what its commands see, and that are in no result's key.
     pub sandbox_flags: String,
     /// The most slots that it may open with [`FromWorker::Slots`]; 0 if their number is fixed.
     pub max_slots: u32,
@@ -46,12 +44,9 @@ pub struct WorkerOffer {
     pub gives_network: bool,
     /// Whether its machine may be taken away at any time.
     pub is_preemptible: bool,
-    /// Whether it understands [`ToWorker::Warm`].
+    /// Whether it may get [`ToWorker::Warm`].
     pub can_warm: bool,
-    /// Whether it understands [`ToWorker::Probe`].
-    pub can_probe: bool,
-    /// A random number that tells two external workers of one name apart. `None` if the worker
-    /// sends none.
+    /// A random number that tells two external workers of one name apart. `None` for a member.
     pub process_id: Option<u64>,
 }
 

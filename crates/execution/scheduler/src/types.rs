@@ -178,16 +178,15 @@ pub struct Submission {
     /// resource, Docker or secret.
     pub may_repeat: bool,
     /// Whether the command must not run again once it has ended: the action asks for the network or
-    /// a device. Nodes of 0.1.0 may set neither this nor `may_repeat`. Their actions are not used
-    /// as probes, but are retried after a loss, as in that version.
+    /// a device.
     pub runs_once: bool,
     /// Whether the worker uses its FUSE input layer. The scheduler only passes this on.
     pub layer_use: LayerUse,
     /// Changes whenever results are distrusted. A worker keeps no files from actions with another
     /// value.
     pub trust_epoch: u64,
-    /// Whether a test's inputs, and a script's generated ones, get times of their own. Otherwise
-    /// they get those of 0.4.0, so that the result can be compared with one of that release.
+    /// Whether a test's inputs, and a script's generated ones, get times of their own. False
+    /// only for the recheck of a stored result that was made with one time for all inputs.
     pub has_distinct_times: bool,
     /// The kinds of some actions of the same build whose outputs it reads.
     pub predecessors: Vec<ActionKind>,

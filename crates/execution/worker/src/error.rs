@@ -6,7 +6,7 @@ use bbb_digest::Digest;
 use bbb_reapi::{
     Invalid,
     proto::{reapi, rpc},
-    status,
+    status::{self, Code},
 };
 use bbb_scheduler::{Outcome, Taken};
 use bbb_store::TreeError;
@@ -22,16 +22,12 @@ pub enum Error {
     /// Blobs that it needs are not stored: its client must upload them.
     #[error("{} required blobs are missing", .0.len())]
     Missing(Vec<Digest>),
-    /// No worker can run the action until something outside it changes, such as the registry of its
-    /// image.
-    #[error("{0}")]
-    Refused(String),
-    /// The client lacks a permission that the action needs on this worker.
-    #[error("{0}")]
-    Denied(String),
-    /// This worker's settings rule the action out. If all workers say so, it is refused.
-    #[error("{0}")]
-    Unsuitable(String),
+    /// No retry can help, so the client gets this code and reason.
+    #[error("{1}")]
+    Refused(Code, String),
+    /// The scheduler decides on another attempt by the cause, and records the reason.
+    #[error("{1}")]
+    Retry(RetryCause, String),
     /// An infrastructure failure on this worker. A retry may succeed.
     #[error("cannot {what}")]
     Fault {
@@ -40,12 +36,6 @@ pub enum Error {
         /// The error of the store, the sandbox or the OS.
         source: Box<dyn error::Error + Send + Sync>,
     },
-    /// The action needs another attempt, although nothing is wrong with this worker.
-    #[error("{0}")]
-    Repeat(String),
-    /// The state of this worker has spoiled the attempt. A retry may succeed.
-    #[error("{0}")]
-    Unable(String),
     /// The command has met a lack of memory or disk space. The retry gets fewer neighbours.
     #[error("{cause}")]
     Shortage {
@@ -58,9 +48,6 @@ pub enum Error {
         /// Whether the file system was full.
         is_full: bool,
     },
-    /// The disk stays full in spite of eviction, so no action can start here.
-    #[error("{0}")]
-    DiskFull(String),
     /// A phase exceeded its deadline. A retry may succeed.
     #[error("{phase} took longer than {limit:?}")]
     Late {
@@ -69,6 +56,19 @@ pub enum Error {
         /// The longest time that the phase may take.
         limit: Duration,
     },
+}
+
+/// Why an attempt has failed that another one may pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RetryCause {
+    /// The action has done something that its staging method does not allow. The worker is sound.
+    Action,
+    /// This worker's settings rule the action out. If all workers say so, it is refused.
+    WorkerSettings,
+    /// The state of this worker has spoiled the attempt.
+    WorkerState,
+    /// The disk stays full in spite of eviction, so no action can start here.
+    FullDisk,
 }
 
 impl Error {
@@ -112,15 +112,10 @@ impl Error {
         match &self {
             Self::Invalid(invalid) => refusal(status::invalid(invalid)),
             Self::Missing(digests) => refusal(status::missing(digests)),
-            Self::Refused(why) => {
-                refusal(status::without_details(status::Code::FailedPrecondition, why))
-            }
-            Self::Denied(why) => {
-                refusal(status::without_details(status::Code::PermissionDenied, why))
-            }
-            Self::Unsuitable(why) => Outcome::unsuitable(why),
-            Self::Repeat(why) => Outcome::repeat(why),
-            Self::DiskFull(details) => Outcome::disk_full(details),
+            Self::Refused(code, why) => refusal(status::without_details(*code, why)),
+            Self::Retry(RetryCause::Action, why) => Outcome::repeat(why),
+            Self::Retry(RetryCause::WorkerSettings, why) => Outcome::unsuitable(why),
+            Self::Retry(RetryCause::FullDisk, details) => Outcome::disk_full(details),
             Self::Shortage { cause, taken, is_lost: true, .. } => {
                 let why = format!(
                     "{cause}; the action was not seen to take over half of what the worker offers"
@@ -128,7 +123,7 @@ impl Error {
                 Outcome::Failed(why).having_taken(*taken)
             }
             Self::Shortage { cause, taken, .. } => Outcome::repeat(cause).having_taken(*taken),
-            Self::Fault { .. } | Self::Unable(_) | Self::Late { .. } => {
+            Self::Fault { .. } | Self::Retry(RetryCause::WorkerState, _) | Self::Late { .. } => {
                 Outcome::Failed(with_causes(&self))
             }
         }

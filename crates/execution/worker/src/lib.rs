@@ -42,7 +42,7 @@ pub use bbb_staging::{StagingChoice, StagingMethod};
 pub use coordinator::{
     Coordinator, ExecutionFacts, FinishedExecution, LiveLogs, PersistentExecution, UploadState,
 };
-pub use error::Error;
+pub use error::{Error, RetryCause};
 pub use executor::{Executor, TaskReporter, TaskUpdate};
 pub use folder::inheritance::stop_inheritance;
 pub use load::LoadedAction;

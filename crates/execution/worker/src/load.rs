@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bbb_digest::Digest;
 use bbb_platform::{ActionOptions, CONTAINERS, ignored, is_provided, names::IMAGE};
 use bbb_reads::{CommandKey, ReadSetHistory};
-use bbb_reapi::{Action, Command, CommandKind, OutputPath, Properties};
+use bbb_reapi::{Action, Command, CommandKind, OutputPath, Properties, status::Code};
 use bbb_scheduler::{Platform, Task, core::MAX_ATTEMPTS};
 use bbb_staging::InputTree;
 use bbb_store::{
@@ -13,7 +13,7 @@ use bbb_store::{
 };
 use bytes::Bytes;
 
-use crate::error::Error;
+use crate::error::{Error, RetryCause};
 
 /// A task with its loaded and validated action, before staging.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl LoadedAction {
                 return Err(all_missing(&stores, &action).await?);
             }
             (_, Err(error)) if stores.trees.is_too_large(&error) => {
-                return Err(Error::Unsuitable(error.to_string()));
+                return Err(Error::Retry(RetryCause::WorkerSettings, error.to_string()));
             }
             (_, Err(error)) => return Err(Error::tree("action.input_root_digest", error)),
             (Err(error), _) => return Err(Error::storage("read the command", error)),
@@ -120,13 +120,14 @@ impl LoadedAction {
         Ok(tree)
     }
 
-    /// Refuses a task whose secrets were lost on the way from the node that has admitted it.
+    /// Refuses a task that lacks a secret of its action. The cluster's own repeats have none.
     pub(crate) fn check_secrets(&self) -> Result<(), Error> {
         let secrets = &self.task.submission.secrets;
         match self.options.secret_names.iter().find(|name| !secrets.contains(name)) {
-            Some(name) => Err(Error::Refused(format!(
-                "the secret {name} has not reached the worker; all nodes need a release after 0.2.0"
-            ))),
+            Some(name) => Err(Error::Refused(
+                Code::FailedPrecondition,
+                format!("the secret {name} has not reached the worker"),
+            )),
             None => Ok(()),
         }
     }
@@ -187,7 +188,7 @@ impl LoadedAction {
     /// Converts a failure to stage its inputs. A client is told of all missing blobs at once.
     pub(crate) async fn staging_error(&self, error: bbb_staging::Error) -> Error {
         match error {
-            bbb_staging::Error::Unsuitable(why) => Error::Unsuitable(why),
+            bbb_staging::Error::Unsuitable(why) => Error::Retry(RetryCause::WorkerSettings, why),
             bbb_staging::Error::Fault { what, source } => Error::Fault { what, source },
             bbb_staging::Error::Missing(found) => {
                 match all_missing(&self.stores, &self.action).await {

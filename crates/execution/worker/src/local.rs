@@ -13,7 +13,6 @@ use std::{fmt, io, path::Path, sync::Arc};
 use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
-use bbb_platform::requirement;
 use bbb_sandbox_api::{Capabilities, Network, Sandbox};
 use bbb_scheduler::{Outcome, Progress, RunnerState, Task};
 use bbb_staging::{LayerBudget, StagingChoice};
@@ -229,8 +228,8 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         }
         let attempt = task.attempt;
         let space_at_start = self.reclaimer.ensure_space().await?;
-        let outcome = if task.submission.is_call() {
-            Box::pin(self.run_call(task, report)).await
+        let outcome = if let Some(grant) = task.submission.kind.grant().cloned() {
+            Box::pin(self.run_call(task, grant, report)).await
         } else {
             self.run_stages(task, report).await
         };
@@ -276,9 +275,6 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         report.progress(Progress::Fetching);
         let mut prepared = self.stage(task, report).await?;
         prepared.loaded.check_secrets()?;
-        if prepared.loaded.options.call.is_some() {
-            return Err(Error::Refused(calls::NOT_GRANTED.into()));
-        }
         sandbox_config::check_capabilities(&prepared, settings, self.capabilities)?;
         let fetched = clock.now();
         report.staged(prepared.staged);
@@ -316,9 +312,7 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
 
     /// Waits for the devices that the action needs for itself. `None` if it needs none.
     async fn take_devices(&self, loaded: &LoadedAction) -> Option<Arc<DeviceGrant>> {
-        // The task lists its requirements too, but a leader of release 0.2.0 leaves out which
-        // devices are exclusive. So they are derived from the action again.
-        let claim = self.devices.claim(requirement(loaded.properties().iter(), &loaded.options));
+        let claim = self.devices.claim(loaded.task.submission.requirement.iter());
         if claim.is_empty() { None } else { Some(Arc::new(self.devices.take(claim).await)) }
     }
 

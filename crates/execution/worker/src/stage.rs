@@ -102,13 +102,7 @@ impl InputStager {
         let needs_whole_tree = point.or(settings.input_root.as_deref()) == Some(Path::new("/"))
             || settings.persistent_workers > 0 && loaded.inputs.totals().has_tools;
         let submission = &loaded.task.submission;
-        let is_layer_forbidden = match submission.layer_use {
-            LayerUse::Never => true,
-            LayerUse::Always => false,
-            // A recheck must run without shortcuts. Nodes of release 0.2.0 do not send `Never` for
-            // one, so it is recognized by its scope.
-            LayerUse::Auto | LayerUse::OnlyIfLazy => loaded.is_recheck(),
-        };
+        let is_layer_forbidden = submission.layer_use == LayerUse::Never;
         // A failure that the layer may have caused needs a second attempt, without it.
         let has_fallback = !submission.runs_once && loaded.task.attempt == 1;
         // A layer can spare an execution or a download only if some input may stay unread, which is

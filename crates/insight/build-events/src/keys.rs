@@ -69,7 +69,7 @@ impl BuildKey {
 /// followed by `rN` if `N` attempts came before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct StreamTag {
-    /// Earlier releases leave this 0 for every attempt.
+    /// Stored keys may have 0 for every attempt.
     pub earlier_attempts: u32,
     build_hash: String,
 }

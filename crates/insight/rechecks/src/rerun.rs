@@ -94,8 +94,7 @@ impl Candidate {
             };
             let execution = ResultSummary::of(self.key.action, &self.metadata.mnemonic, &result);
             if ran_as_requested(&result, layer_use) {
-                // A node or worker of 0.4.0 cannot give distinct times.
-                return (execution.had_distinct_times == has_distinct_times).then_some(execution);
+                return Some(execution);
             }
             // The scheduler chose a worker that it was asked to avoid, so another try would not
             // help.
@@ -142,10 +141,9 @@ fn worker_field(result: &ActionResult, name: &str) -> Option<String> {
     worker_text(&result.execution_metadata.as_ref()?.auxiliary_metadata, name)
 }
 
-/// Whether the worker used no persistent worker, and used the input layer exactly if asked to.
-/// Otherwise the execution proves nothing. Workers of earlier releases use persistent workers even
-/// for rechecks, and not all workers have an input layer.
+/// Whether the worker used the input layer exactly if asked to. Not all workers have one, and the
+/// execution then proves nothing.
 fn ran_as_requested(result: &ActionResult, layer_use: LayerUse) -> bool {
-    let has_used = |name| worker_field(result, name).is_some_and(|text| text.starts_with("used"));
-    !has_used("persistent_worker") && has_used("input_layer") == (layer_use == LayerUse::Always)
+    let has_used_layer = worker_field(result, "input_layer").is_some_and(|text| text == "used");
+    has_used_layer == (layer_use == LayerUse::Always)
 }

@@ -1,21 +1,16 @@
-//! Format 1's part of two commands: `bucket check` reads and verifies every object, and
-//! an upgrade waits for the deletes that nodes of earlier releases have in flight.
+//! Format 1's part of `bucket check`, which reads and verifies every object.
 
 use std::{future::ready, sync::Arc};
 
 use bbb_bucket_client::{retry::Failure, store::ReadRange};
 use bbb_bucket_layout::{
-    clock::ServerClock,
     damage::read_verified,
-    format::VERSION_CACHE_TTL,
-    keys::{IN_FLIGHT, ObjectKind},
-    policy::MAX_DELETE_DELAY,
+    keys::ObjectKind,
     report::{CheckReport, MaintenanceProgress},
 };
 use bbb_store::{Error, ReadOptions};
 use futures::TryStreamExt as _;
 use object_store::ObjectMeta;
-use tokio::time;
 
 use crate::{
     format1::Format1,
@@ -86,21 +81,6 @@ impl Format1 {
                 Ok(false)
             }
             Err(error) => Err(Failure::unknown(bbb_sync::with_causes(&error))),
-        }
-    }
-
-    /// Waits for the deletes that a collector began before the upgrade, so that the new index names
-    /// no object that is about to vanish. Collectors list such deletes in the folder [`IN_FLIGHT`].
-    pub async fn wait_for_deletes(&self) -> Result<(), Failure> {
-        let Self { store, keys, .. } = self;
-        let clock = ServerClock::new(Arc::clone(store), keys);
-        clock.check().await?;
-        loop {
-            let lists: Vec<_> = store.list(keys.meta(IN_FLIGHT)).try_collect().await?;
-            if lists.iter().all(|list| clock.age(list.last_modified.into()) > MAX_DELETE_DELAY) {
-                return Ok(());
-            }
-            time::sleep(VERSION_CACHE_TTL).await;
         }
     }
 }

@@ -285,7 +285,7 @@ impl BigBlobReader {
         match self.ranges.next().await {
             Some(Ok(fetch)) => self.decoder().feed(fetch),
             None => self.decoder().end_input(),
-            // A node of an earlier release rewrote the blob, perhaps in another encoding.
+            // The object was replaced, perhaps in another encoding.
             Some(Err(RangeError::Bucket(Failure::Conflict))) => self.resume_after_rewrite().await?,
             Some(Err(RangeError::Bucket(failure))) => {
                 if matches!(failure, Failure::Missing) {

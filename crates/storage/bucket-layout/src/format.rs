@@ -17,9 +17,8 @@ use crate::{clock_jump::ClockPair, keys::ObjectKeys};
 /// The name of the version object, below `meta`.
 pub const VERSION_NAME: &str = "version";
 
-/// How long a node relies on its last read of the version object. An upgrade waits this long for
-/// the nodes of earlier releases to notice it.
-pub const VERSION_CACHE_TTL: Duration = Duration::from_secs(10);
+/// How long a node relies on its last read of the version object.
+const VERSION_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The read limit for the version object.
 const MAX_VERSION_BYTES: u64 = 256;
@@ -31,7 +30,7 @@ const MAX_READS: usize = 4;
 pub enum Format {
     /// One object for each.
     One,
-    /// As format 1, and nodes of earlier releases also add their writes to an index.
+    /// As format 1, with a partial index from an upgrade that was interrupted.
     Upgrading,
     /// In packs, with an index.
     Two,

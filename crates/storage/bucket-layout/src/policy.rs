@@ -31,9 +31,6 @@ const MIN_MARGIN: Duration = Duration::from_secs(5 * 60);
 /// calculate with.
 pub(super) const NEVER: Duration = Duration::from_secs(1 << 40);
 
-/// How long an unanswered delete is assumed to be able to take effect.
-pub const MAX_DELETE_DELAY: Duration = Duration::from_secs(15 * 60);
-
 /// How close an object is to expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {

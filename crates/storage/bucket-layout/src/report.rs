@@ -14,8 +14,6 @@ pub enum MaintenanceProgress {
         /// The bytes to verify in total.
         total_bytes: u64,
     },
-    /// An upgrade waits until all nodes have noticed it, and their deletes have ended.
-    Waiting,
     /// An upgrade adds the objects of format 1 to the index.
     Importing {
         /// How many it has added.

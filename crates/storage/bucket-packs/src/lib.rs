@@ -286,8 +286,8 @@ impl Packs {
         BucketFindings::of(&self.items.index)
     }
 
-    /// The size of all packs, by this node's index. `None` from a commit of an earlier release
-    /// until the next sweep.
+    /// The size of all packs, by this node's index. `None` until the next sweep if the manifest
+    /// lacks it.
     pub fn stored_bytes(&self) -> Option<u64> {
         let local = self.items.index.local();
         Some(local.manifest.stored_bytes? + local.tail_bytes())

@@ -39,8 +39,8 @@ pub(super) struct Manifest {
     #[prost(uint32, tag = "5")]
     pub(super) evicted_at: u32,
     /// This share of the entries last used in the minute from `evicted_before` expires too (see
-    /// `ages.rs`). Earlier releases drop this field and the following ones when they commit, which
-    /// only makes nodes evict less or repeat work.
+    /// `ages.rs`). A stored manifest may lack this field and the following ones, which only
+    /// makes nodes evict less or repeat work.
     #[prost(uint32, tag = "6")]
     pub(super) evicted_share: u32,
     /// The size limit of that eviction; 0 if there is none.

@@ -1,12 +1,9 @@
 //! The commands `bucket check` and `bucket upgrade`, of which a node runs the second if it finds
-//! format 1. They use the bucket directly, while nodes may run. Unlike a node, they record no
-//! `--expire_after` there, so they do not affect expiry.
+//! format 1. They use the bucket directly. Unlike a node, they record no `--expire_after` there, so
+//! they do not affect expiry. Nodes may run during a check.
 //!
-//! # Why an upgrade loses nothing
-//! It first makes the format [`Format::Upgrading`], in which the nodes of earlier releases add each
-//! of their writes to the index, and waits until all have noticed. Only then does it list the
-//! objects. When those are in the index too, it makes the format 2. Each step can be repeated, so
-//! an upgrade may be interrupted, and several may run at once.
+//! An upgrade adds all objects to the index, and only then makes the format 2. Each step can be
+//! repeated, so an upgrade may be interrupted, and several may run at once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,16 +11,15 @@ use bbb_bucket_client::{
     BucketError, BucketSettings, ObjectClients, connect, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_layout::{
-    format::{Format, VERSION_CACHE_TTL, VERSION_NAME, Version},
+    format::{Format, VERSION_NAME, Version},
     keys::ObjectKeys,
     report::{CheckReport, MaintenanceProgress},
 };
 use bbb_bucket_packs::Packs;
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::Throttle;
-use tokio::time;
 
-use super::{Bucket, marks::count_format1_members};
+use super::{Bucket, marks::count_members};
 
 /// How long the last writes of a command may take.
 const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -37,9 +33,9 @@ pub enum MaintenanceError {
     /// No node has used the bucket.
     #[error("--bucket={0} holds no cache; check --bucket and its prefix")]
     Empty(String),
-    /// Members of the cluster could not read format 2.
+    /// Nodes still write format 1, and the index would lack their objects.
     #[error(
-        "{0} members of the cluster run a build from before 0.1.0, which reads only format 1; stop them, or upgrade them to 0.5.0 first. One that crashed counts for an hour, unless you run `buildbuildbuild bucket upgrade --force`"
+        "{0} nodes of an earlier release still use format 1; stop them first. One that crashed counts for an hour, unless you run `buildbuildbuild bucket upgrade --force`"
     )]
     OldMembers(usize),
     /// A request failed.
@@ -129,27 +125,20 @@ impl Maintenance {
     ) -> Result<u64, MaintenanceError> {
         let Bucket { store, keys, settings, packs, group, .. } = &self.bucket;
         let version = keys.meta(VERSION_NAME);
-        if self.format() == Format::Two {
+        let members = count_members(store, keys).await?;
+        // Read after the members, which may be the nodes of an upgrade that has ended meanwhile.
+        if self.format() == Format::Two
+            || Version::read(store, &version).await? == Version::Known(Format::Two)
+        {
             return Ok(0);
         }
-        if let count @ 1.. = count_format1_members(store, keys).await?
-            && !force
-        {
-            return Err(MaintenanceError::OldMembers(count));
+        if members > 0 && !force {
+            return Err(MaintenanceError::OldMembers(members));
         }
         if self.format() == Format::One {
             Packs::create(store, settings).await?;
-            // Another upgrade may have ended meanwhile, and the format must not go back.
-            if Version::read(store, &version).await? == Version::Known(Format::Two) {
-                return Ok(0);
-            }
-            store.put_shared(&version, Format::Upgrading.text().into()).await?;
         }
-        progress(MaintenanceProgress::Waiting);
-        // Nodes cache the format for `VERSION_CACHE_TTL`. The extra fifth is a safety margin.
-        time::sleep(VERSION_CACHE_TTL + VERSION_CACHE_TTL / 5).await;
-        self.bucket.format1.wait_for_deletes().await?;
-        packs.start(Format::Upgrading);
+        packs.start(self.format());
         let imported = packs.import(progress).await;
         group.shut_down(STOP_GRACE).await;
         let objects = imported?;
@@ -163,15 +152,16 @@ pub(super) async fn upgrade_at_start(
     objects: &ObjectClients,
     settings: &BucketSettings,
 ) -> Result<(), BucketError> {
+    tracing::info!(
+        "Upgrading the bucket from format 1 to format 2, which copies nothing; the node serves once it has listed all objects"
+    );
     let throttle = Throttle::default();
-    let log = |progress| match progress {
-        MaintenanceProgress::Waiting => tracing::info!(
-            "Upgrading the bucket from format 1 to format 2, which copies nothing; the node serves once it has listed all objects"
-        ),
-        MaintenanceProgress::Importing { objects } if throttle.admit().is_some() => {
+    let log = |progress| {
+        if let MaintenanceProgress::Importing { objects } = progress
+            && throttle.admit().is_some()
+        {
             tracing::info!(objects, "Adding the bucket's objects to its index");
         }
-        _ => {}
     };
     let upgrade = async {
         let bucket = Maintenance::open_over(objects.clone(), settings.clone()).await?;

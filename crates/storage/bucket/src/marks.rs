@@ -39,10 +39,6 @@ const RESTORE_PAUSE: Duration = Duration::from_secs(5);
 /// The age at which a mark counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// The size of the mark of a release that reads only format 1. Newer marks are longer, so a listing
-/// tells them apart.
-const OLD_MARK_BYTES: u64 = 32;
-
 /// The age at which a mark has missed its renewal.
 const STALE_AFTER: Duration = Duration::from_secs(3600 + 300);
 
@@ -189,20 +185,15 @@ impl Bucket {
     }
 }
 
-/// How many members of a cluster run a release that reads only format 1. One that crashed counts
-/// for about an hour.
-pub(crate) async fn count_format1_members(
+/// How many members of a cluster use the bucket. One that crashed counts for about an hour.
+pub(crate) async fn count_members(
     store: &Arc<BucketClient>,
     keys: &ObjectKeys,
 ) -> Result<usize, Failure> {
-    let listed: Vec<_> = store.list(keys.meta(FOLDER)).take(MAX_LISTED).try_collect().await?;
-    let old: Vec<_> = listed.iter().filter(|meta| meta.size == OLD_MARK_BYTES).collect();
-    if old.is_empty() {
-        return Ok(0);
-    }
+    let marks: Vec<_> = store.list(keys.meta(FOLDER)).take(MAX_LISTED).try_collect().await?;
     let clock = ServerClock::new(Arc::clone(store), keys);
     clock.check().await?;
-    Ok(old.iter().filter(|meta| clock.age(meta.last_modified.into()) < STALE_AFTER).count())
+    Ok(marks.iter().filter(|meta| clock.age(meta.last_modified.into()) < STALE_AFTER).count())
 }
 
 fn content(mark: NodeMark) -> Bytes {

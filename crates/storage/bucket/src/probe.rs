@@ -17,8 +17,6 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::{PutPayload, path::Path};
 use tokio::time::{self, Instant};
 
-use super::marks::count_format1_members;
-
 /// The read limit for the probe object.
 const MAX_PROBE_BYTES: u64 = 64;
 /// The timeout of the whole check.
@@ -138,8 +136,7 @@ impl Probe<'_> {
         self.write(&key, format.text().into()).await.map(|()| format)
     }
 
-    /// Whether a bucket without a version object is in use with format 1: it has such objects, or
-    /// nodes are running that read only that format.
+    /// Whether a bucket without a version object has objects of format 1.
     async fn has_format_1(&self) -> Result<bool, Failure> {
         if Packs::exists(&self.store, self.settings).await? {
             return Ok(false);
@@ -151,7 +148,7 @@ impl Probe<'_> {
                 return Ok(true);
             }
         }
-        Ok(count_format1_members(&self.store, &self.keys).await? > 0)
+        Ok(false)
     }
 
     fn error(&self, step: &'static str, failure: Failure) -> BucketError {

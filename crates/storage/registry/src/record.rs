@@ -41,7 +41,7 @@ pub(crate) struct ImageRecord {
     pub(crate) layers: Vec<Digest>,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) entrypoint: Option<Vec<String>>,
-    /// The raw indexes, manifest and configuration. `None` in the records of release 0.2.0.
+    /// The raw indexes, manifest and configuration. `None` in a record without that field.
     pub(crate) documents: Option<Vec<Bytes>>,
     /// When the registry last confirmed the record.
     pub(crate) confirmed: SystemTime,
@@ -62,7 +62,7 @@ struct StoredImage {
     confirmed_ms: u64,
     #[prost(string, repeated, tag = "6")]
     entrypoint: Vec<String>,
-    /// Tells an empty `entrypoint` from an unknown one. False in the records of release 0.2.0.
+    /// Tells an empty `entrypoint` from an unknown one.
     #[prost(bool, tag = "7")]
     knows_entrypoint: bool,
     #[prost(message, optional, tag = "8")]

@@ -179,9 +179,9 @@ impl Resolver {
         Ok((lookup, known))
     }
 
-    /// Tries briefly to replace a record of release 0.2.0, which lacks the entry point and the
-    /// documents. Most actions need neither, so the old record stays in use if the registry is down
-    /// or has deleted the image.
+    /// Tries briefly to replace a stored record that lacks the entry point and the documents. Most
+    /// actions need neither, so the record stays in use if the registry is down or has deleted the
+    /// image.
     async fn upgrade_old_record(&self, lookup: &Lookup, known: &mut ImageRecord) {
         let read = |repository: Arc<Repository>| async move {
             lookup.read_image(&repository, wall_clock()).await

@@ -11,8 +11,7 @@ use tokio::sync::watch;
 /// As [`ImageRequest::architecture`], asks for the named manifest or index itself, whatever its
 /// platform and media types. The answer may be an attestation, so it must not be unpacked.
 ///
-/// The architecture is a part of a record's name, so no other request gets such an answer. Release
-/// 0.3.0 refuses the request, like one for an architecture that the image lacks.
+/// The architecture is a part of a record's name, so no other request gets such an answer.
 pub const ANY_ARCHITECTURE: &str = "any";
 
 /// Resolves references to images and brings their layers into the CAS.
@@ -77,11 +76,10 @@ pub struct Image {
     pub layers: Vec<Digest>,
     /// The configuration's `Env`.
     pub environment: Vec<(String, String)>,
-    /// Its `Entrypoint`. `None` if that is unusable, or if the image's record was written by
-    /// release 0.2.0, which did not store it.
+    /// Its `Entrypoint`. `None` if that is unusable, or if the image's record lacks it.
     pub entrypoint: Option<Vec<String>>,
     /// Any indexes, the manifest and the configuration, in this order and as the registry has sent
-    /// them. Empty if they are too large, or if the record was written by release 0.2.0.
+    /// them. Empty if they are too large, or if the record lacks them.
     pub documents: Vec<Bytes>,
     /// Why the registry could not confirm that the tag still names this image. `None` unless an
     /// outage has forced the use of a stale record.

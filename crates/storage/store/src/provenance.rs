@@ -12,8 +12,8 @@ use prost::Message as _;
 
 use crate::ActionResult;
 
-/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so clients can decode
-/// the entry if a node of an earlier release passes it on.
+/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so any client can decode
+/// the entry.
 const TYPE_URL: &str = "buildbuildbuild/provenance/google.protobuf.Empty";
 
 /// What the cluster knows about the writer of a result. This message is a stored format.
@@ -76,7 +76,7 @@ pub struct Reused {
 }
 
 impl Provenance {
-    /// The provenance in a stored result. Earlier releases stored none.
+    /// The provenance in a stored result. A stored result may have none.
     pub fn of(result: &ActionResult) -> Option<Self> {
         let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
         Self::decode(&*entries.iter().find(|entry| entry.type_url == TYPE_URL)?.value).ok()

@@ -162,6 +162,7 @@ impl Forwarder {
         let reads_pack = kind == S3Operation::Get && request.uri().path().contains("/v2/packs/");
         let latency = self.state.faults().latency;
         if !latency.is_zero() {
+            self.state.count("fault_latency", 1);
             time::sleep(latency).await;
         }
         let treatment = self.state.treatment(kind);

@@ -71,8 +71,6 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         capacity,
         tools: host_tools(Path::new("/usr")),
         prefetch: default_prefetch(slots),
-        // This release understands the scheduler's message `Probe`.
-        can_probe: true,
         ..WorkerOffer::of(name.as_str(), slots)
     };
     let mut settings = settings(&name, &disk)?;

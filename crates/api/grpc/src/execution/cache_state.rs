@@ -35,7 +35,6 @@ impl CacheState {
     pub(super) fn apply_to(self, submission: &mut Submission) {
         submission.trust_epoch = self.trust_epoch;
         if self.has_unique_exec_root {
-            // Keeps the action off older workers, which do not offer this property.
             submission.requirement = submission.requirement.with([UNIQUE_EXEC_ROOT]);
         }
     }

@@ -148,6 +148,7 @@ async fn remaining_paths(
 /// Returns `null` for a miss, so that the command can tell one from a node without this route.
 async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
     let RestoreRequest { key, fallbacks, paths } = context.json().await?;
+    let paths = paths.ok_or_else(|| Error::Invalid("this client is too old; upgrade it".into()))?;
     if fallbacks.len() > MAX_PREFIXES || !fallbacks.iter().all(|it| it.ends_with(SEPARATORS)) {
         return Err(Error::Invalid(format!(
             "give at most {MAX_PREFIXES} fallbacks, each of which ends in one of {SEPARATORS:?}"
@@ -173,7 +174,7 @@ async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
 
 /// The save of `paths`. Without paths, all saves of the key, or `None` if one of them is gone.
 async fn find(context: &mut RequestContext<'_>, name: &str, paths: &Paths) -> Result<Option<Hit>> {
-    // The name without `paths/HASH/` is tried first, because nodes up to commit f8e1ca7f write only
+    // The name without `paths/HASH/` is tried first, because version 1 of the entries has only
     // that one.
     let mut latest = find_one(context, name).await?;
     if !paths.is_empty()

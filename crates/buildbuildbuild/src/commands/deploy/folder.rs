@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::machines::{self, MachineList};
 use crate::{
     commands::init::{
-        ADMIN_FILE, FILE_FLAGS, OTHER_MACHINES, SETTINGS, THIS_MACHINE, Variable,
+        ADMIN_FILE, FILE_FLAGS, SETTINGS, THIS_MACHINE, Variable,
         certificates::{self, CA, CERTIFICATE, Renewal},
-        derived::{MARK, METRICS_TOKEN, SCRIPT, Site, UNIT},
+        derived::{MARK, METRICS_TOKEN, Site, UNIT},
         hide_from_git, names_a_file, replace_private, service, variables,
     },
     flags::{self, CommandLine, Environment, Flags, ServiceNeeds, read_bytes, read_text},
@@ -58,7 +58,7 @@ impl Folder {
             "another deploy is using {}",
             dir.display()
         );
-        // Release 0.6.0 has made folders without this. One that is read-only stays as it is.
+        // A folder that is read-only stays as it is.
         let _read_only = hide_from_git(dir, []);
         let flags = read_flags(&settings_file)?;
         let sources = &flags.sources;
@@ -125,7 +125,7 @@ impl Folder {
     /// The unit for a machine whose binary is `program`.
     pub(super) fn unit(&self, program: &str) -> anyhow::Result<String> {
         let (_, derived) = self.derived_files()?.swap_remove(0);
-        let text = self.own_version(UNIT, &derived).unwrap_or(derived);
+        let text = self.own_version(UNIT).unwrap_or(derived);
         Ok(service::with_program(&text, Path::new(program)))
     }
 
@@ -163,7 +163,7 @@ impl Folder {
         }
         for (name, text) in self.derived_files()? {
             let has_content = name == UNIT || !self.machines.0.is_empty();
-            if has_content && self.own_version(name, &text).is_none() {
+            if has_content && self.own_version(name).is_none() {
                 self.write(name, &text)?;
             }
         }
@@ -190,17 +190,9 @@ impl Folder {
             .files()
     }
 
-    /// The text of a derived file that the user has taken over. Release 0.5.0 wrote no mark, so its
-    /// unedited unit and its script are known by their content.
-    fn own_version(&self, name: &str, derived: &str) -> Option<String> {
-        let text = read_text(self.dir.join(name)).ok()?;
-        let normal = |unit| service::with_program(unit, Path::new("/"));
-        let is_unedited = match name {
-            UNIT => service::is_same_unit(&normal(&text), &normal(derived)),
-            SCRIPT => text.contains("tar -cf - --exclude=ca.key"),
-            _ => false,
-        };
-        (!text.contains(MARK) && !is_unedited).then_some(text)
+    /// The text of a derived file that the user has taken over.
+    fn own_version(&self, name: &str) -> Option<String> {
+        read_text(self.dir.join(name)).ok().filter(|text| !text.contains(MARK))
     }
 
     /// Whether the nodes show the folder's certificate, and `init` has made that.
@@ -219,24 +211,30 @@ pub(super) fn copy_name(variable: &str) -> String {
     variable.trim_start_matches("BBB_").to_lowercase()
 }
 
-/// A folder of release 0.5.0 has only the older names. In a later one they are links, unless an
-/// editor has replaced a link by a file.
+/// Refuses a folder in which edits to another file of settings would be ignored.
 fn settings_file(dir: &Path) -> anyhow::Result<PathBuf> {
-    let [settings, others, this] = [SETTINGS, OTHER_MACHINES, THIS_MACHINE].map(|it| dir.join(it));
-    if settings.exists() && others.exists() && fs::read(&settings)? != fs::read(&others)? {
+    let [settings, other] = [SETTINGS, "other-machines.env"].map(|name| dir.join(name));
+    if !settings.exists() && (other.exists() || dir.join(THIS_MACHINE).exists()) {
         anyhow::bail!(
-            "{} and {} differ; keep the one with your settings, and delete the other",
-            settings.display(),
-            others.display()
+            "{} is a folder for install.sh; rename other-machines.env (for a single node, \
+             {THIS_MACHINE}) to {SETTINGS}, delete install.sh and an unedited {UNIT}, and name \
+             all machines with their slots to deploy",
+            dir.display()
         );
     }
-    [settings, others, this].into_iter().find(|path| path.exists()).with_context(|| {
-        format!(
-            "{} has no {SETTINGS}; name the folder of init with --dir, run init for a new cluster, \
-             or rebuild a lost folder with --recover=HOST",
-            dir.display()
-        )
-    })
+    anyhow::ensure!(
+        settings.exists(),
+        "{} has no {SETTINGS}; name the folder of init with --dir, run init for a new cluster, or \
+         rebuild a lost folder with --recover=HOST",
+        dir.display()
+    );
+    anyhow::ensure!(
+        !other.exists() || fs::read(&settings)? == fs::read(&other)?,
+        "{} and {} differ; put your settings into the first, and delete the second",
+        settings.display(),
+        other.display()
+    );
+    Ok(settings)
 }
 
 /// Reads the file as `--config` does, so a misspelt variable is an error.

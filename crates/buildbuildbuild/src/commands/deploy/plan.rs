@@ -140,9 +140,8 @@ fn env_file(variables: &[Variable], keeps_lines: bool) -> anyhow::Result<String>
     for Variable { name, value, line } in variables {
         let line = line.filter(|_| keeps_lines).unwrap_or(0);
         text += &"\n".repeat(line.saturating_sub(text.lines().count() + 1));
-        // The script of release 0.5.0 wrote a machine's slots without quotes.
-        let is_number = value.parse::<u16>().is_ok();
-        text += &if is_number { format!("{name}={value}\n") } else { assignment(name, value)? };
+        let needs_quotes = value.parse::<u16>().is_err();
+        text += &if needs_quotes { assignment(name, value)? } else { format!("{name}={value}\n") };
     }
     Ok(text)
 }

@@ -196,18 +196,10 @@ fn check_execution(check: &mut Check<'_>, options: &BazelOptions, settings: &Set
 fn check_image_config(check: &mut Check<'_>, line: &BazelrcLine, lines: &[BazelrcLine]) {
     let Some((name, platform)) = image_platform(line, lines) else { return };
     let consequence = "A result of a client's own tools can be cached as that of the image.";
-    if line.words.contains(&format!("--platforms={platform}")) {
-        return check.error(
-            "--config=remote has the lines that `setup bazel` wrote in version 0.3.0",
-            consequence,
-            "Run `setup bazel --image=IMAGE --write` again. Once all clients have the new lines, \
-             run `distrust now`.",
-        );
-    }
-    if let Some(consequence) = flaw_of_0_4_0(line, lines, platform) {
+    if lacks_cc_detection(line, lines, platform) {
         check.warning(
-            "--config=remote has the lines that `setup bazel` wrote in version 0.4.0",
-            consequence,
+            format!("the C++ toolchain of --config={name} ignores CC"),
+            "It passes code that a local build rejects.",
             "Run `setup bazel --image=IMAGE --write` again, with your earlier flags.",
         );
     }
@@ -245,24 +237,11 @@ fn image_platform<'a>(line: &'a BazelrcLine, lines: &[BazelrcLine]) -> Option<(&
     is_generated.then_some((config, platform))
 }
 
-/// What goes wrong, if `line` is in a block of version 0.4.0 that differs from today's.
-fn flaw_of_0_4_0(
-    line: &BazelrcLine,
-    lines: &[BazelrcLine],
-    platform: &str,
-) -> Option<&'static str> {
-    let words = Vec::from_iter(following(line, lines).flatten());
-    let has = |start: &str| words.iter().any(|it| it.starts_with(start));
-    let package = platform.strip_suffix(":linux")?;
-    if has(&format!("--extra_toolchains={package}:cc")) && !has("--repo_env=BBB_DETECT_CC_IN=") {
-        return Some("Its C++ toolchain ignores CC, and passes code that a local build rejects.");
-    }
-    // The user's own default comes after the block.
-    let has_default_image = words.windows(2).any(|it| {
-        it[0].starts_with("--host_cpu=")
-            && it[1].starts_with("--remote_default_exec_properties=container-image=")
-    });
-    has_default_image.then_some("Bazel crashes if it gets another default for container-image.")
+/// Whether the block of `line` has a C++ toolchain that Bazel has not detected in the image.
+fn lacks_cc_detection(line: &BazelrcLine, lines: &[BazelrcLine], platform: &str) -> bool {
+    let has = |start: &str| following(line, lines).flatten().any(|it| it.starts_with(start));
+    let package = platform.trim_end_matches(":linux");
+    has(&format!("--extra_toolchains={package}:cc")) && !has("--repo_env=BBB_DETECT_CC_IN=")
 }
 
 /// The words of the lines of the same config that come right after `line`.

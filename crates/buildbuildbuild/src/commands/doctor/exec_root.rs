@@ -39,7 +39,7 @@ pub(super) fn check(mut check: Check<'_>, cache: ExecRootState, settings: &Setti
         check.warning(
             format!("the cache has the exec root {DEFAULT_MOUNT_POINT}"),
             "Rule sets replace that text wherever it occurs, so a build with local and remote steps can give a wrong program.",
-            format!("Once no node or worker runs 0.2.0, restart one node with --exec_root={UNIQUE_MOUNT_POINT}. Every action then runs once more."),
+            format!("At a time without builds, restart one node with --exec_root={UNIQUE_MOUNT_POINT}. Every action then runs once more."),
         );
     }
 }

@@ -33,8 +33,6 @@ const MAX_PEERS: usize = 20;
 pub(super) struct ClusterResponse {
     node: ReportedNode,
     members: Vec<ReportedMember>,
-    /// Earlier releases omit this key.
-    #[serde(default)]
     findings: Vec<ReportedFinding>,
     /// By how many seconds this machine's clock is ahead of the node's.
     #[serde(skip)]

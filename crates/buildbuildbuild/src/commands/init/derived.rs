@@ -2,16 +2,13 @@
 //! the configurations of Prometheus and of the load balancers. `init` writes them, and `deploy`
 //! keeps them current.
 
-use std::path::Path;
-
 use super::{
     certificates::{CA, CERTIFICATE, KEY},
-    quoted, service, with_port,
+    service, with_port,
 };
 use crate::flags::{Flags, ServiceNeeds};
 
 pub(crate) const UNIT: &str = "buildbuildbuild.service";
-pub(crate) const SCRIPT: &str = "install.sh";
 pub(crate) const METRICS_TOKEN: &str = "metrics.token";
 /// Is in each of these files until the user takes the file over.
 pub(crate) const MARK: &str =
@@ -54,8 +51,6 @@ impl Site<'_> {
         for (_, text) in &mut files {
             text.insert_str(0, &format!("{MARK}\n"));
         }
-        let script = include_str!("install.sh").replace("PROGRAM", &quoted(Path::new(&program)));
-        files.push((SCRIPT, script.replacen('\n', &format!("\n{MARK}\n"), 1)));
         Ok(files)
     }
 

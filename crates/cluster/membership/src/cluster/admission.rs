@@ -122,7 +122,7 @@ impl Admission {
             Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
             Err(IntroduceError::Refused(reason)) => {
                 if !node.is_failure_logged || node.properties.is_some() {
-                    tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster; correct its settings, or give it another --cluster_name");
+                    tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster; remove the reason, or give the node another --cluster_name");
                 }
                 node.is_failure_logged = true;
                 node.properties = None;

@@ -331,10 +331,7 @@ impl AcceptingTask {
         }
     }
 
-    fn submit(&mut self, mut submission: Submission) -> Result<Watch, DispatchError> {
-        // The rechecks of an older node would blame the writers of results with other times.
-        submission.has_distinct_times &=
-            self.view.borrow().others().all(|member| member.properties.knows_distinct_times);
+    fn submit(&mut self, submission: Submission) -> Result<Watch, DispatchError> {
         let id = self.tag.embed_in(self.ids.operation());
         let id = self.table.accept(self.ids.wall(), id, submission).map_err(limit_error)?;
         self.apply_effects();

@@ -114,8 +114,6 @@ impl KnownGood {
         let mut task = task.clone();
         task.submission.timeout = 3 * run_time + TIMEOUT_MARGIN;
         task.submission.key.restrictions = Restrictions::of_check(SCOPE);
-        // The suspect and the control must see the same inputs, and either may be of 0.4.0.
-        task.submission.has_distinct_times = false;
         Some(task)
     }
 }

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use bbb_platform::{EXTERNAL, UNIQUE_EXEC_ROOT};
+use bbb_platform::EXTERNAL;
 
 use super::{
     Core, Now, QueueId, action_queue::ActionQueue, fair_queue::OperationSeq,
@@ -32,10 +32,8 @@ type WorkerShape = (Platform, Demand);
 
 /// Whether a worker of this shape could run the queue's operations.
 fn suits((platform, capacity): &WorkerShape, queue: &ActionQueue) -> bool {
-    // Workers of release 0.2.0 lack the property `UNIQUE_EXEC_ROOT`, which later releases offer.
-    // The next worker may be upgraded, so this property does not rule it out.
-    let is_satisfied = |pair| pair == UNIQUE_EXEC_ROOT || platform.satisfies(pair);
-    capacity.covers(queue.key.demand) && queue.key.requirement.iter().all(is_satisfied)
+    capacity.covers(queue.key.demand)
+        && queue.key.requirement.iter().all(|pair| platform.satisfies(pair))
 }
 
 impl Core {

@@ -225,7 +225,6 @@ fn play(world: &mut World, step: Step) {
                 prefetch,
                 max_slots: if cpus % 2 == 0 { 4 } else { 0 },
                 is_isolated: true,
-                can_probe: true,
                 is_preemptible: cpus == 3,
                 ..world.worker(slots)
             };

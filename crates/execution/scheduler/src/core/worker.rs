@@ -257,7 +257,7 @@ impl Worker {
     /// Whether the worker can run probes, for its own health check or another's. That needs network
     /// isolation, because a probe repeats a command.
     pub(super) const fn takes_probes(&self) -> bool {
-        self.offer.can_probe && self.offer.is_isolated && !self.draining
+        self.offer.is_isolated && !self.draining
     }
 
     /// Caps `need` at this worker's capacity, which an estimate can exceed.

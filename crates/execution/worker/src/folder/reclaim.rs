@@ -19,7 +19,7 @@ use bbb_platform::decimal::format_bytes;
 use bbb_sync::lock;
 
 use crate::{
-    error::Error,
+    error::{Error, RetryCause},
     folder::free_space::{DiskSample, RESERVE_BYTES, RESERVE_INODES, Shortfall},
 };
 
@@ -76,7 +76,7 @@ impl Reclaimer {
     /// Makes space for an action to start, and returns the state of the file system.
     ///
     /// # Errors
-    /// [`Error::DiskFull`] if the disk has been full for [`GRACE`] in spite of eviction.
+    /// [`RetryCause::FullDisk`] if the disk has been full for [`GRACE`] in spite of eviction.
     pub(crate) async fn ensure_space(&self) -> Result<DiskSample, Error> {
         loop {
             let disk = DiskSample::of(&self.folder)?;
@@ -88,7 +88,7 @@ impl Reclaimer {
                     if let Some(store) = self.store() {
                         store.report_full(RESERVE_BYTES);
                     }
-                    return Err(Error::DiskFull(self.explain(disk)));
+                    return Err(Error::Retry(RetryCause::FullDisk, self.explain(disk)));
                 }
                 Some(_) => tokio::time::sleep(POLL_EVERY).await,
             }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use bbb_disk::ExternalEntries;
 use bbb_lifecycle::TaskGroup;
+use bbb_reapi::{Invalid, status::Code};
 use bbb_sandbox_api::Network;
-use bbb_scheduler::{Outcome, Progress, Task};
+use bbb_scheduler::{CallGrant, Outcome, Progress, Task};
 
 use super::LocalExecutor;
 use crate::{
     KeepExecRoots, Settings,
-    error::{Error, within},
+    error::{Error, RetryCause, within},
     executor::TaskReporter,
     load::LoadedAction,
     outcome::{
@@ -24,10 +25,6 @@ use crate::{
     },
     stage::Stager,
 };
-
-/// A node of 0.5.0 passes the properties of a call on without checking the permission `run`.
-pub(super) const NOT_GRANTED: &str =
-    "the node that has accepted this call does not know the command run; upgrade it";
 
 impl LocalExecutor {
     /// Serves the subcommand `run`. Runners count against `disk_store`, reach the cluster through
@@ -61,21 +58,23 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
     pub(super) async fn run_call(
         &self,
         task: Task,
+        grant: Arc<CallGrant>,
         report: &TaskReporter,
     ) -> Result<Outcome, Error> {
-        let not_granted = || Error::Refused(NOT_GRANTED.into());
-        let grant = task.submission.kind.grant().cloned().ok_or_else(not_granted)?;
         if task.submission.is_retry {
             let why = "a worker was lost or has failed with this call, which is not repeated";
-            return Err(Error::Refused(why.into()));
+            return Err(Error::Refused(Code::FailedPrecondition, why.into()));
         }
         let runners = self.runners.clone();
-        let runners = runners.ok_or_else(|| Error::Unsuitable("worker has no runners".into()))?;
+        let runners = runners.ok_or_else(|| {
+            Error::Retry(RetryCause::WorkerSettings, "worker has no runners".into())
+        })?;
         let clock = Clock::start();
         report.progress(Progress::Fetching);
         let mut loaded = self.load(task).await?;
-        loaded.check_secrets()?;
-        let options = loaded.options.call.clone().ok_or_else(not_granted)?;
+        let options = loaded.options.call.clone();
+        let options =
+            options.ok_or_else(|| Invalid::new("platform", "does not describe a call"))?;
         let tree = loaded.take_inputs()?;
         let network_refusal = self.network_refusal(&loaded).await;
         loaded.options.network = Some(network_refusal.is_none());

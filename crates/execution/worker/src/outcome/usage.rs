@@ -35,7 +35,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 ///   the fingerprint of the worker's tools.
 /// - `persistent_worker` says whether one ran an action that asked for it, or why none did.
 /// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
-/// - `input_times` is `distinct` unless the inputs had the times of 0.4.0.
+/// - `input_times` is `distinct` unless all inputs had the same time.
 /// - `sandbox_cache` is `shared` on a worker with that flag, or `empty` for a recheck, a probe or
 ///   a last attempt there.
 /// - `causes` and `circumstances` are the [notes](crate::Note) of an action that has failed.

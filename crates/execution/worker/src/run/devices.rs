@@ -1,8 +1,7 @@
 //! Assigns specific devices, such as GPUs, to the tasks that claim counted resources.
 //!
 //! The scheduler counts these resources, so a task normally finds its devices free. It waits here
-//! only for a task that the scheduler does not count: one that is being killed after a failover, or
-//! any task if the scheduler is of release 0.2.0, which counts no resources.
+//! only for a task that the scheduler does not count: one that is being killed after a failover.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 

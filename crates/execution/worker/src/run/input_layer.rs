@@ -7,7 +7,7 @@ use bbb_reads::{AccessMarks, ReadSet, Recording, SubtreeEntry};
 use bbb_sandbox_api::ExecRoot;
 
 use crate::{
-    error::{Error, blocking, within},
+    error::{Error, RetryCause, blocking, within},
     load::LoadedAction,
     note::Note,
     run::{CommandRunner, FinishedCommand},
@@ -122,7 +122,7 @@ impl FinishedCommand {
     /// command that had the network must not run twice, and only gets `why` as a note.
     fn retry_without_layer(&mut self, why: String, settings: &Settings) -> Result<(), Error> {
         if !self.prepared.loaded.gets_network(settings.network) {
-            return Err(Error::Repeat(why));
+            return Err(Error::Retry(RetryCause::Action, why));
         }
         let note = format!("{why}; the platform property staging=plain avoids that");
         self.add_notes([Note::Circumstance(note)]);

@@ -18,6 +18,7 @@ use std::{
 use bbb_digest::{Digest, InstanceName};
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_lifecycle::TaskGroup;
+use bbb_reapi::status::Code;
 use bbb_sandbox_api::{CacheMount, remove_tree};
 use bbb_scheduler::Restrictions;
 use bbb_sync::lock;
@@ -27,7 +28,7 @@ use tokio::{
 };
 
 use crate::{
-    error::{Error, blocking},
+    error::{Error, RetryCause, blocking},
     folder::scratch::measure,
     load::LoadedAction,
 };
@@ -253,7 +254,11 @@ impl CacheGuard {
         let _never_closed = self.folder.has_overflowed.subscribe().wait_for(|it| *it).await.is_ok();
         let why =
             "the folders of --sandbox_cache have outgrown the worker's --cache_size; raise it";
-        if self.is_shared { Error::Repeat(why.into()) } else { Error::Refused(why.into()) }
+        if self.is_shared {
+            Error::Retry(RetryCause::Action, why.into())
+        } else {
+            Error::Refused(Code::FailedPrecondition, why.into())
+        }
     }
 }
 

@@ -8,13 +8,17 @@ use std::{
 };
 
 use bbb_platform::{ActionOptions, UNIQUE_EXEC_ROOT, names::INPUT_ROOT};
+use bbb_reapi::status::Code;
 use bbb_sandbox_api::{
     CacheMount, Capabilities, DEFAULT_MOUNT_POINT, Enforced, Enforcement, Limits, Network,
     SandboxFeatures, UNIQUE_MOUNT_POINT,
 };
 
 use crate::{
-    error::Error, load::LoadedAction, run::SandboxRunner, settings::Settings,
+    error::{Error, RetryCause},
+    load::LoadedAction,
+    run::SandboxRunner,
+    settings::Settings,
     stage::prepared::PreparedAction,
 };
 
@@ -37,14 +41,17 @@ impl SandboxRunner {
         let options = &prepared.loaded.options;
         if prepared.loaded.is_recheck() && !features.capabilities.isolates_network {
             let why = "a recheck must not have the network, and the worker has no namespaces";
-            return Err(Error::Refused(why.into()));
+            return Err(Error::Refused(Code::FailedPrecondition, why.into()));
         }
         let limits = action_limits(self.settings.limits, options, features.limits);
         if let Some(bytes) = limits.memory_bytes.filter(|bytes| *bytes < MIN_MEMORY_BYTES) {
-            return Err(Error::Refused(format!(
-                "no command can start within a memory limit of {bytes} bytes; raise the platform \
+            return Err(Error::Refused(
+                Code::FailedPrecondition,
+                format!(
+                    "no command can start within a memory limit of {bytes} bytes; raise the platform \
                  property memory or max-mem, and give it a unit, as in 1024MiB"
-            )));
+                ),
+            ));
         }
         Ok(SandboxConfig {
             mount_point: mount_point(prepared, &self.settings, features.capabilities)?,
@@ -65,7 +72,7 @@ pub(crate) fn check_capabilities(
     if prepared.loaded.options.network == Some(false) && !sandbox.isolates_network {
         let why = "worker runs actions without namespaces, so it cannot turn the network off; \
                    use --sandbox=namespaces, or remove the action's network property";
-        return Err(Error::Unsuitable(why.to_owned()));
+        return Err(Error::Retry(RetryCause::WorkerSettings, why.to_owned()));
     }
     mount_point(prepared, settings, sandbox).map(drop)
 }
@@ -97,7 +104,7 @@ pub(crate) fn network(
     let options = &loaded.options;
     if options.network == Some(true) && features.forbids_network {
         let why = "worker forbids the network (--platform=network=off), and the action asks for it";
-        return Err(Error::Unsuitable(why.to_owned()));
+        return Err(Error::Retry(RetryCause::WorkerSettings, why.to_owned()));
     }
     if !loaded.gets_network(settings.network) {
         return Ok(Network::Loopback);
@@ -122,10 +129,13 @@ pub(crate) fn mount_point(
             Ok(UNIQUE_MOUNT_POINT.into())
         }
         None => Ok(DEFAULT_MOUNT_POINT.into()),
-        Some(_) if !sandbox.mounts_exec_root => Err(Error::Unsuitable(format!(
-            "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}; \
+        Some(_) if !sandbox.mounts_exec_root => Err(Error::Retry(
+            RetryCause::WorkerSettings,
+            format!(
+                "worker runs actions without namespaces, so it cannot honour {INPUT_ROOT}; \
              use --sandbox=namespaces, or remove that property"
-        ))),
+            ),
+        )),
         Some(path) => Ok(path.into()),
     }
 }

@@ -8,7 +8,11 @@ use bbb_reapi::CommandKind;
 use bbb_sandbox_api::{ExecRoot, OverlayEffect, Status};
 use rustix::process::Signal;
 
-use crate::{error::Error, note::Note, run::FinishedCommand};
+use crate::{
+    error::{Error, RetryCause},
+    note::Note,
+    run::FinishedCommand,
+};
 
 const OVERLAY_HINT: &str =
     "inputs were in an overlay; the platform property staging=plain avoids that";
@@ -33,7 +37,7 @@ impl FinishedCommand {
         );
         // The scheduler allows one attempt little more than one timeout.
         if self.exit.usage.wall >= self.prepared.task().submission.timeout / 2 {
-            return Err(Error::Repeat(why));
+            return Err(Error::Retry(RetryCause::Action, why));
         }
         Ok(Some(format!("ran again in a plain folder: {why}")))
     }

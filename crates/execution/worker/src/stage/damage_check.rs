@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bbb_disk::ExternalEntries;
 
-use crate::error::Error;
+use crate::error::{Error, RetryCause};
 
 /// The store's count of lost writes before an action was staged. `None` on a worker without a disk
 /// store, where the check always passes.
@@ -24,7 +24,8 @@ impl DiskDamageCheck {
     /// Fails if the store has noticed lost writes since.
     pub(crate) fn check(&self) -> Result<(), Error> {
         if self.0.as_ref().is_some_and(|(store, before)| store.damage_count() != *before) {
-            return Err(Error::Unable(
+            return Err(Error::Retry(
+                RetryCause::WorkerState,
                 "the worker's disk lost writes or files during the action".into(),
             ));
         }

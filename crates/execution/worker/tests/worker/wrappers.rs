@@ -8,8 +8,8 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, ExecRoot, Exit, Mode, Status, Usage};
 use bbb_scheduler::Outcome;
 use bbb_worker::{
-    CommandRunner, Error, Executor as _, FinishedCommand, LoadedAction, PreparedAction, Stager,
-    TaskReporter,
+    CommandRunner, Error, Executor as _, FinishedCommand, LoadedAction, PreparedAction, RetryCause,
+    Stager, TaskReporter,
 };
 use prost::Message as _;
 
@@ -30,7 +30,7 @@ impl<S: Stager> Stager for WithTools<S> {
     ) -> Result<PreparedAction, Error> {
         let mut prepared = self.stager.stage(loaded, report).await?;
         let ExecRoot::Overlay { lowers, .. } = &mut prepared.root else {
-            return Err(Error::Unable("tools need an overlay".into()));
+            return Err(Error::Retry(RetryCause::WorkerState, "tools need an overlay".into()));
         };
         lowers.push(self.tools.clone());
         Ok(prepared)

@@ -16,7 +16,7 @@ use crate::{
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RecordingState {
-    /// The latest attempt. Earlier releases know no other.
+    /// The latest attempt. A stored summary may name no other.
     #[serde(flatten)]
     latest: RecordedAttempt,
     /// The other attempts with this invocation id.

@@ -26,7 +26,7 @@ impl OperationOutcome {
             End::Decided(response) => match ExecuteResponse::decode(&**response) {
                 Ok(ExecuteResponse { status, result, cached_result, message, .. }) => {
                     let status = status.unwrap_or_default();
-                    // A refusal has no result, and a worker of 0.5.0 names no causes.
+                    // A refusal has no result.
                     let causes = result::text_of(result.as_ref(), "causes").unwrap_or(message);
                     let message = result::explanation(&status.message, causes);
                     return Self { status: status.code, message, result, is_cached: cached_result };

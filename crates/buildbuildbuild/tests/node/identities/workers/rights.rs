@@ -49,10 +49,10 @@ struct Leased {
 }
 
 fn hello(name: &str, holdings: Vec<proto::SealedHolding>) -> proto::Hello {
-    let platform = bbb_scheduler::Platform::default().with([bbb_platform::UNIQUE_EXEC_ROOT]);
     proto::Hello {
         protocol: EXTERNAL_PROTOCOL,
-        offer: Some(WorkerOffer { platform, ..WorkerOffer::of(name, 1) }.into()),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        offer: Some(WorkerOffer::of(name, 1).into()),
         holdings,
     }
 }
@@ -218,6 +218,8 @@ async fn a_ticket_opens_the_inputs_of_its_lease_for_its_worker_until_the_lease_e
     }
     stream.finish(leased.lease, None);
     running.response().await;
+    // Skips the renewals from before the end.
+    stream.ask_for_image(&leased).await;
     while find_missing(&node, &one, ticket).await == Code::Ok {
         assert_eq!(stream.next().await.tickets, []);
     }
@@ -358,20 +360,5 @@ async fn another_version_and_the_name_of_another_worker_are_refused() {
     ] {
         let refusal = Stream::open(&node, &token, hello).await.err().unwrap();
         assert!(refusal.message().contains(cause), "{refusal:?}");
-    }
-}
-
-#[tokio::test]
-async fn a_worker_that_does_not_know_the_exec_root_is_a_finding() {
-    let policy = PolicyFile::new("rule = [{ token = 'old', rights = 'work' }]");
-    let mut node = policy.node_without_slots().await;
-    let token = node.new_token("old");
-    let old =
-        proto::Hello { offer: Some(WorkerOffer::of("w", 1).into()), ..hello("w", Vec::new()) };
-    let mut stream = Stream::open(&node, &token, old).await.unwrap();
-    let node = node.acting_as(super::super::ADMIN);
-    tokio::select! {
-    _ = stream.lease() => panic!("there is no action"),
-    _ = node.await_text("/status", "No action can run on w@old") => {}
     }
 }

@@ -85,7 +85,6 @@ impl Farm {
             world.join_as(WorkerOffer {
                 prefetch: slots / 2,
                 is_isolated: true,
-                can_probe: true,
                 capacity,
                 ..offer
             });

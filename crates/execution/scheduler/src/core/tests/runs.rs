@@ -97,14 +97,14 @@ fn a_command_leaves_a_worker_that_cannot_store_once_another_suits_it() {
 }
 
 #[test]
-fn a_command_that_an_old_node_has_accepted_is_repeated() {
+fn a_command_that_is_unfit_for_a_probe_is_still_repeated_after_a_loss() {
     for loss in LOSSES {
         let mut world = World::new(Limits::default());
         for _ in 0..2 {
             world.join_as(world.worker(1));
         }
-        let of_old_node = Submission { may_repeat: false, runs_once: false, ..submission(1, 0, 0) };
-        let id = world.submit(of_old_node).unwrap();
+        let unfit = Submission { may_repeat: false, runs_once: false, ..submission(1, 0, 0) };
+        let id = world.submit(unfit).unwrap();
         let (worker, lease) = world.nth_held(0).unwrap();
         world.begin(worker, lease);
         world.on_report(worker, FromWorker::Ran(lease, Measurement::default()));

@@ -58,7 +58,7 @@ fn a_new_worker_gets_the_hottest_shared_parts_of_its_pools_once() {
 }
 
 #[test]
-fn a_worker_that_reconnects_or_is_of_an_earlier_release_gets_none() {
+fn a_worker_that_reconnects_or_may_not_be_warmed_gets_none() {
     let mut world = world();
     (0..2).for_each(|_| run(&mut world, &[(1, MIB)], 0));
     let offer = WorkerOffer { uptime: Some(Duration::from_hours(1)), ..new_offer(&world) };

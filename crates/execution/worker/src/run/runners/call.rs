@@ -13,6 +13,7 @@ use std::{
 
 use bbb_disk::ExternalPin;
 use bbb_platform::run::{CallOptions, HOME};
+use bbb_reapi::status::Code;
 use bbb_scheduler::{CallGrant, Progress, RunnerState};
 use bbb_store::Subtree;
 use bbb_sync::{lock, with_causes};
@@ -26,7 +27,7 @@ use super::{
 };
 use crate::{
     coordinator::LiveLogs,
-    error::{Error, blocking, within},
+    error::{Error, RetryCause, blocking, within},
     executor::TaskReporter,
     folder::scratch::MonitoredAction,
     note::Note,
@@ -76,7 +77,9 @@ impl Call {
             let ended = self.serve(&mut sender).await;
             let _ = sender.send(ended);
         });
-        result.await.map_err(|_| Error::Unable("the worker is stopping".into()))?
+        result
+            .await
+            .map_err(|_| Error::Retry(RetryCause::WorkerState, "the worker is stopping".into()))?
     }
 
     async fn serve(mut self, sender: &mut ResultSender) -> Result<EndedCall, Error> {
@@ -86,7 +89,7 @@ impl Call {
             biased;
             () = sender.closed() => {
                 self.release(entry, busy).await;
-                return Err(Error::Unable("the call was cancelled".into()));
+                return Err(Error::Retry(RetryCause::WorkerState, "the call was cancelled".into()));
             }
             () = self.report.wait_for_slot() => {}
         }
@@ -102,10 +105,13 @@ impl Call {
         }
         // From here on, no error may lead to another attempt.
         let CommandEnd { exit, own_failure, loss } = ended.map_err(|it| match it {
-            NoEnd::Failed(error @ (Error::Denied(_) | Error::Invalid(_))) => error,
-            NoEnd::Failed(error) | NoEnd::NotStarted(error) => {
-                Error::Refused(format!("the runner was lost: {}", with_causes(&error)))
-            }
+            NoEnd::Failed(
+                error @ (Error::Refused(Code::PermissionDenied, _) | Error::Invalid(_)),
+            ) => error,
+            NoEnd::Failed(error) | NoEnd::NotStarted(error) => Error::Refused(
+                Code::FailedPrecondition,
+                format!("the runner was lost: {}", with_causes(&error)),
+            ),
         })?;
         let mut causes = Vec::from_iter(loss);
         if causes.is_empty() {

@@ -14,7 +14,7 @@ use bbb_platform::{
     decimal::format_bytes,
     run::{HOME, MAX_STDIN_BYTES, STAND_INS},
 };
-use bbb_reapi::Invalid;
+use bbb_reapi::{Invalid, status::Code};
 use bbb_sandbox_api::{DEFAULT_SEARCH_PATH, Exit, Request, Status, Usage};
 use bbb_sync::with_causes;
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
@@ -110,7 +110,7 @@ impl Call {
                 excess = monitored_logs.exceeded() => break Err(with_remedy(excess)),
                 _ = &mut entry.revoked => {
                     let why = "the caller's token was revoked or has expired, which has ended its runner";
-                    return Err(Error::Denied(why.into()).into());
+                    return Err(Error::Refused(Code::PermissionDenied, why.into()).into());
                 }
                 () = sender.closed(), if !is_interrupted => {}
                 () = time::sleep_until(deadline) => {

@@ -1,14 +1,14 @@
-//! The change from format 1 to format 2. The suite `restarts` tries it beside nodes of the last
-//! release, which still write format 1.
+//! The change from format 1 to format 2.
 
 use std::time::Duration;
 
-use bbb_bucket_client::{BucketError, ObjectClients};
+use bbb_bucket_client::{BucketError, ObjectClients, store::BucketClient};
 use bbb_bucket_format1::samples::{blob_object, record_object};
 use bbb_bucket_layout::{
     format::Format,
     keys::{ObjectKeys, ObjectKind},
 };
+use bbb_bucket_packs::Packs;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{ActionResult, Encoding, Error};
@@ -87,30 +87,25 @@ async fn a_starting_node_upgrades_the_bucket_and_copies_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_refuses_to_start_while_a_member_reads_only_format_1() {
-    for has_version in [true, false] {
-        let world = World::new(1);
-        if has_version {
-            world.put(VERSION, Format::One.text()).await;
-        }
-        world.add_old_member().await;
-        let refused = world.try_start(settings()).await.unwrap_err();
-        let line = refused.to_string();
-        assert!(matches!(refused, BucketError::Upgrade { .. }), "{line}");
-        assert!(line.contains("stop them") && line.contains("bucket upgrade --force"), "{line}");
-        assert!(world.list("v2").await.is_empty());
-        // The member has crashed.
-        sleep(2 * HOUR).await;
-        world.start(settings()).await;
-        assert_eq!(world.version().await, Format::Two.text());
-    }
+async fn a_node_refuses_to_start_while_a_member_uses_format_1() {
+    let world = World::new(1);
+    let all = world.with_format_1().await;
+    world.add_old_member().await;
+    let refused = world.try_start(settings()).await.unwrap_err();
+    let line = refused.to_string();
+    assert!(matches!(refused, BucketError::Upgrade { .. }), "{line}");
+    assert!(line.contains("stop them") && line.contains("bucket upgrade --force"), "{line}");
+    assert!(world.list("v2").await.is_empty());
+    // The member has crashed.
+    sleep(2 * HOUR).await;
+    world.assert_opens_whole(&all).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_kill_at_any_moment_of_an_upgrade_loses_nothing() {
     let mut versions = Vec::new();
-    // A request takes 30 ms. Between the two ranges, the upgrade only waits.
-    for moment_ms in (0..800).chain(12_200..14_000).step_by(29) {
+    // A request takes 30 ms.
+    for moment_ms in (0..2400).step_by(29) {
         let world = World::new(moment_ms);
         let all = world.with_format_1().await;
         let link = world.link();
@@ -122,12 +117,12 @@ async fn a_kill_at_any_moment_of_an_upgrade_loses_nothing() {
         world.assert_opens_whole(&all).await;
     }
     versions.dedup();
-    assert_eq!(versions, [Format::One, Format::Upgrading, Format::Two].map(Format::text));
+    assert_eq!(versions, [Format::One, Format::Two].map(Format::text));
 }
 
 #[tokio::test(start_paused = true)]
 async fn nodes_that_start_at_once_keep_the_old_data_and_each_others_writes() {
-    for delay_ms in (0..400).step_by(40).chain([6_000]).chain((12_200..13_400).step_by(100)) {
+    for delay_ms in (0..2000).step_by(70) {
         let world = World::new(delay_ms);
         let old = world.with_format_1().await;
         let start_and_write = async |delay_ms, action| {
@@ -154,8 +149,9 @@ async fn a_late_upgrade_neither_takes_the_format_back_nor_revives_a_replaced_res
         let world = World::new(1);
         world.with_format_1().await;
         if version == Format::Upgrading {
-            let first = world.maintenance().await;
-            timeout(Duration::from_secs(5), first.upgrade(false, &drop)).await.unwrap_err();
+            let client = BucketClient::new(ObjectClients::basic(world.link()), settings().deadline);
+            Packs::create(&client, &settings()).await.unwrap();
+            world.put(VERSION, version.text()).await;
         }
         let late = world.maintenance().await;
         assert_eq!(late.format(), version);

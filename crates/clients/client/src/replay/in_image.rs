@@ -74,7 +74,7 @@ pub(super) async fn download(
     mut command: Command,
     mut options: ActionOptions,
 ) -> anyhow::Result<ImageCommand> {
-    options.input_root = options.input_root.or(image.exec_root);
+    options.input_root = options.input_root.or(Some(image.exec_root));
     if options.uses_entrypoint {
         let entrypoint =
             image.entrypoint.context("the node does not know the image's entry point")?;

@@ -43,8 +43,6 @@ pub(crate) async fn run(
     let connection = server.or_positional(url)?.or_administered()?.connect().await?;
     let writer =
         serde_urlencoded::to_string([("identity", identity), ("scope", scope), ("node", node)])?;
-    // A cutoff for one writer has a route of its own, because a node of an earlier release would
-    // ignore the query and distrust everything.
     let path = if writer.is_empty() {
         "/distrust".to_owned()
     } else {

@@ -44,9 +44,8 @@ pub(crate) struct ResolvedImage {
     pub(crate) environment: Vec<(String, String)>,
     /// The image's entry point, if the node knows it.
     pub(crate) entrypoint: Option<Vec<String>>,
-    /// The default path at which the cluster's actions see their exec root. A node of release 0.2.0
-    /// does not report it.
-    pub(crate) exec_root: Option<String>,
+    /// The default path at which the cluster's actions see their exec root.
+    pub(crate) exec_root: String,
 }
 
 /// Runs the subcommand and prints its output.
@@ -96,7 +95,7 @@ pub(crate) async fn resolve(
                 .collect::<Option<_>>()?,
             environment: serde_json::from_value(answer["environment"].clone()).ok()?,
             entrypoint: serde_json::from_value(answer["entrypoint"].clone()).ok()?,
-            exec_root: answer["exec_root"].as_str().map(str::to_owned),
+            exec_root: answer["exec_root"].as_str()?.to_owned(),
         })
     };
     parse().context("the node's answer does not describe an image")

@@ -129,6 +129,7 @@ impl Dialler {
         let max_leases = offer.max_leases().saturating_add(held_tasks.len() as u32);
         let hello = proto::Hello {
             protocol: EXTERNAL_PROTOCOL,
+            version: bbb_client::VERSION.to_owned(),
             offer: Some(offer.into()),
             holdings: held_tasks
                 .iter()
@@ -212,12 +213,9 @@ impl Dialler {
             Code::FailedPrecondition => {
                 (format!("cannot work for {url}: {why}"), FailureKind::Mismatch)
             }
-            Code::Unimplemented => (
-                format!(
-                    "{url} knows no external workers: it is another server, or a node of 0.1.0"
-                ),
-                FailureKind::Mismatch,
-            ),
+            Code::Unimplemented => {
+                (format!("{url} knows no external workers; name a node"), FailureKind::Mismatch)
+            }
             _ => (format!("{url}: {why}"), FailureKind::Transient),
         };
         AttachFailure { message, kind }

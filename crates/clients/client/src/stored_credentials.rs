@@ -39,8 +39,8 @@ pub(crate) struct StoredCredentials {
     pub(crate) source: TokenSource,
     /// Whether `login` reached the node with TLS.
     pub(crate) needs_tls: bool,
-    /// The ports on which logins to this host have found TLS. Release 0.1.0 stored none, so an
-    /// empty set allows every port.
+    /// The ports on which logins to this host have found TLS. A file without them allows every
+    /// port.
     #[serde(default)]
     tls_ports: BTreeSet<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -83,8 +83,7 @@ impl StoredCredentials {
             return Ok(Some(own));
         }
         let Ok(path) = path(host, None) else { return Ok(None) };
-        // Release 0.1.0 wrote a job's GitHub credentials to the user's file. They belong to another
-        // job, so they are ignored.
+        // GitHub credentials in the user's file belong to another job.
         Ok(Self::at(path)?.filter(|stored| !matches!(stored.source, TokenSource::Github { .. })))
     }
 

@@ -258,11 +258,6 @@ async fn restore(
     let directory = &options.directory;
     let client = options.connect().await?;
     let mut saves = look_up(&client, key, &named, fallbacks).await?;
-    // Nodes of release 0.1.0 ignore the requested paths, so a save of other paths is discarded
-    // here.
-    if !named.is_empty() && paths_of(&saves) != named {
-        saves.clear();
-    }
     let is_hit = |saves: &[Saved]| saves.last().is_some_and(|latest| latest.key == key);
     // A save with `--best_effort` lacks the paths that were absent, so the lookup by all named
     // paths misses it. Look for saves of a subset of those paths too.
@@ -301,6 +296,7 @@ async fn look_up(
     paths: &SavedPaths,
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
+    let paths = Some(paths);
     let request = RestoreRequest { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
     let found = client.post(TOOL, "restore", &request).await?;
     let found: Option<RestoreResponse<SavedPaths>> =

@@ -7,7 +7,6 @@ use std::{
 };
 
 use anyhow::Context as _;
-use http::StatusCode;
 use serde::Deserialize;
 
 use crate::{
@@ -48,16 +47,9 @@ pub(super) async fn accept(
     let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
     connection.headers = bearer(&token)?;
     let rights = connection.get_text(whoami::PATH).await?;
-    let permissions = match connection.get("/access/client").await? {
-        (StatusCode::OK, json) => serde_json::from_str(&json)?,
-        // Release 0.5.0 lacks the route. These are the permissions of a developer under `init`.
-        _ => ClientPermissions {
-            executes: true,
-            uploads: false,
-            sends_events: true,
-            web_ui: Some(String::new()),
-        },
-    };
+    let permissions = connection.get_text("/access/client").await;
+    let permissions = permissions.context("invitations need nodes of 0.6.0 or later")?;
+    let permissions = serde_json::from_str(&permissions)?;
     let earlier = StoredCredentials::read_own(&address.host).ok().flatten();
     let bazelrc = bazelrc.or_else(|| earlier?.invited?.bazelrc);
     let file = file.map(Ok).or_else(|| bazelrc.as_deref().map(UserFile::for_login)).transpose()?;

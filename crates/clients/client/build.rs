@@ -17,7 +17,7 @@ fn main() {
 
 fn checked_out_commit() -> Option<String> {
     // A copy of the sources may lie in another project's repository.
-    git(&["rev-parse", "--show-prefix"]).filter(|it| it == "crates/api/client/")?;
+    git(&["rev-parse", "--show-prefix"]).filter(|it| it == "crates/clients/client/")?;
     let path = |name: &str| git(&["rev-parse", "--git-path", name]);
     let reftable = path("reftable").filter(|it| Path::new(it).exists());
     let branch = || path(&git(&["symbolic-ref", "HEAD"])?);

@@ -1,0 +1,38 @@
+//! Which releases may work with this one. Nodes and workers mix only with the last release.
+
+use semver::Version;
+
+const OLDEST: Version = Version::new(0, 6, 0);
+
+/// Whether `version`, such as `1.2.3+0123abcd`, names a release that cannot work with this one.
+pub fn is_too_old(version: &str) -> bool {
+    Version::parse(version).is_ok_and(|version| version < OLDEST)
+}
+
+/// The line that refuses a node of such a release.
+pub fn node_refusal(name: &str, version: &str) -> String {
+    format!(
+        "{name} runs {version}, and a rolling upgrade needs {OLDEST} or later: stop all nodes and \
+         workers, and start the new version on the same disks and bucket"
+    )
+}
+
+/// The line that refuses a worker of such a release.
+pub fn worker_refusal() -> String {
+    format!("the cluster takes only workers of {OLDEST} or later; upgrade this one")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_by_their_numbers() {
+        for version in ["0.1.0", "0.5.0", "0.5.0+9b3c6e58", "0.5.12"] {
+            assert!(is_too_old(version), "{version}");
+        }
+        for version in ["0.6.0", "0.6.0+044be66f", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
+            assert!(!is_too_old(version), "{version}");
+        }
+    }
+}
