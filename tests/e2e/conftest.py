@@ -16,15 +16,13 @@ from harness.isolation import Sandbox
 from harness.scripts import Script
 from xdist.scheduler import LoadScopeScheduling
 
-from lab import manual
+from lab import complaints, manual
 from lab.fixtures import *  # noqa: F403
 from lab.settings import BINARY, CLIENTS, IS_LONG, RUNS, TRIAL, by_length
 
 SUITES = Path(__file__).parent
 PROBLEM = pytest.StashKey[needs.Problem | None]()
 SANDBOX = pytest.StashKey[Sandbox]()
-# Nodes on networks of their own warn of this.
-EXPECTED_WARNING = re.compile("anyone who can reach .* can run commands on")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -148,9 +146,8 @@ def surroundings(request: pytest.FixtureRequest, work: Path) -> Iterator[None]:
     # Chromium, skopeo and others would write to the user's home.
     os.environ.update(XDG_CONFIG_HOME=str(work / "settings"), XDG_DATA_HOME=str(work / "user-data"))
     yield
-    logs = (log.read_text(errors="replace") for log in work.rglob("node.log") if "faulty" not in log.relative_to(work).parts)
-    complaints = [line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log)]
-    assert [line for line in complaints if not EXPECTED_WARNING.search(line)] == [], "a node has complained"
+    logs = (log for log in work.rglob("node.log") if "faulty" not in log.relative_to(work).parts)
+    assert complaints.unexpected(logs) == [], "a node has complained"
     option = request.config.option
     has_filter = option.keyword or option.markexpr or getattr(option, "lf", False)
     is_narrowed = has_filter or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)

@@ -1,4 +1,4 @@
-"""The fixtures of the end-to-end tests. A suite chooses another bucket for `cluster` by defining `bucket` itself."""
+"""The fixtures of the end-to-end tests. A suite chooses other settings for `cluster` by defining `bucket` or `write_back` itself."""
 
 # mypy: allow-untyped-decorators
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from . import complaints
 from .buckets import Bucket, Folder, Proxy, S3Server, s3_proxy, s3_server
 from .cluster import Cluster
 from .ledger import Ledger
@@ -50,14 +51,23 @@ def seed() -> int:
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest, work: Path, bucket: Bucket) -> Iterator[Cluster]:
+def cluster(request: pytest.FixtureRequest, work: Path, bucket: Bucket, write_back: bool) -> Iterator[Cluster]:
     """A cluster without nodes."""
-    folder = work / ("faulty" if request.node.get_closest_marker("warns") else "nodes")
+    warnings = [mark.args[0] for mark in request.node.iter_markers("warns")]
+    folder = work / ("faulty" if warnings else "nodes")
     # With less memory, a node asks clients to retry when many large blobs arrive at once.
-    cluster = Cluster(BINARY, folder, bucket, ["--memory=2GiB"])
+    cluster = Cluster(BINARY, folder, bucket, ["--memory=2GiB", f"--write_back={str(write_back).lower()}"])
     yield cluster
     cluster.kill_all()
-    assert [log for log in cluster.folder.glob("*/node.log") if b"panicked" in log.read_bytes()] == []
+    logs = list(cluster.folder.glob("*/node.log"))
+    assert [log for log in logs if b"panicked" in log.read_bytes()] == []
+    assert complaints.unexpected(logs, warnings) == [], "a node has complained of something that the mark `warns` does not name"
+
+
+@pytest.fixture
+def write_back() -> bool:
+    """As `init` sets it."""
+    return True
 
 
 @pytest.fixture

@@ -2,4 +2,6 @@
 
 import pytest
 
-pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "minio"), pytest.mark.warns]
+from lab.complaints import BUCKET_IS_DAMAGED
+
+pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "minio"), pytest.mark.warns(BUCKET_IS_DAMAGED)]

@@ -2,4 +2,6 @@
 
 import pytest
 
-pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "garage"), pytest.mark.warns]
+from lab.complaints import BUCKET_FAILS
+
+pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "garage"), pytest.mark.warns(BUCKET_FAILS)]

@@ -19,6 +19,10 @@ MIXED = "latency_ms=100&error=4&slow_down=3&reset_before=2&lost_response=3&trunc
 BUILD = ("--jobs=16", "--remote_timeout=600", "//:some")
 
 
+def kinds_of_faults(proxy: Proxy) -> set[str]:
+    return {name.removeprefix("fault_") for name in +proxy.counts() if name.startswith("fault_")} - {"latency"}
+
+
 async def test_mixed_faults_lose_nothing(cluster: Cluster, proxy: Proxy, garage: S3Server, ledger: Ledger, seed: int) -> None:
     proxy.inject(MIXED)
     writer = await cluster.add_node(2)
@@ -27,6 +31,7 @@ async def test_mixed_faults_lose_nothing(cluster: Cluster, proxy: Proxy, garage:
     assert (await ledger.write(writer, seed, 2, f"--blob_bytes={40 << 20}")).blobs == 2
     assert len({entry.key for entry in garage.pack_entries() if (entry.value, entry.size_bytes) == ("chunked", 40 << 20)}) == 2
     await ledger.verify(await cluster.replace_all(2), "--retries=5", "--concurrency=16")
+    assert len(kinds_of_faults(proxy)) >= 3
     proxy.heal()
     await ledger.verify(await cluster.replace_all(2))
     await cluster.stop_all()
@@ -39,14 +44,16 @@ async def test_mixed_faults_fail_no_build(cluster: Cluster, proxy: Proxy, librar
     assert first.local == 0
     second = await library.build((await cluster.replace_all(2)).url, *BUILD)
     assert second.outputs == first.outputs
+    assert len(kinds_of_faults(proxy)) >= 3
 
 
 async def test_throttling_fails_nothing(cluster: Cluster, proxy: Proxy, ledger: Ledger, seed: int) -> None:
     node = await cluster.add_node(2)
-    proxy.inject("slow_down=100&for_s=4")
-    await ledger.write(node, seed + 1, 30)
-    proxy.inject("slow_down=90&for_s=5")
-    await ledger.write(node, seed + 2, 30)
+    for number, faults in enumerate(["slow_down=100&for_s=4", "slow_down=90&for_s=5"], 1):
+        proxy.reset_counts()
+        proxy.inject(faults)
+        await ledger.write(node, seed + number, 30)
+        assert kinds_of_faults(proxy) == {"slow_down"}
     proxy.heal()
     await ledger.verify(node)
 
@@ -95,4 +102,5 @@ async def test_cached_blobs_do_not_wait_for_the_bucket(cluster: Cluster, proxy: 
     node = await cluster.add_node(2)
     await ledger.write(node, seed + 4, 40)
     proxy.inject("latency_ms=600000")
+    await wait_until("a request of the node hangs", lambda: proxy.counts()["fault_latency"], 60)
     await ledger.only("blob").verify(node)

@@ -5,13 +5,13 @@
 import pytest
 
 from lab.cluster import agree, keep_seeing
+from lab.complaints import NO_KEY
 from lab.network import LAN, Host
 from lab.processes import run
 
 from .site import BROADCAST, JOIN_FIRST, JOIN_TWO, MEMBER_LIST, SEALED, Site, gossip_address, spawn
 
-# A node without a key warns of that.
-OPEN, RELEASE = pytest.mark.warns, pytest.mark.release
+OPEN, RELEASE = pytest.mark.warns(NO_KEY), pytest.mark.release
 NAT_RULES = """
 table ip nat {
   chain before {

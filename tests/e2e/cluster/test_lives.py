@@ -11,13 +11,14 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import agree, keep_seeing, see
+from lab.complaints import NODE_IS_LOST, STOPS_AT_ONCE
 from lab.ledger import Ledger, Totals
 from lab.settings import by_length
 from lab.tasks import wait_until
 
 from .site import BROADCAST, JOIN_FIRST, JOIN_TWO, MEMBER_LIST, Site, gossip_address, spawn
 
-pytestmark = pytest.mark.warns
+pytestmark = pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
 
 
 async def test_deaths_and_returns_are_noticed(site: Site) -> None:

@@ -2,4 +2,6 @@
 
 import pytest
 
-pytestmark = [pytest.mark.tools("bazel", "garage"), pytest.mark.punctual, pytest.mark.warns]
+from lab.complaints import NODE_IS_LOST
+
+pytestmark = [pytest.mark.tools("bazel", "garage"), pytest.mark.punctual, pytest.mark.warns(NODE_IS_LOST)]

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
+from lab.complaints import NODE_IS_LOST
 from lab.processes import run
 from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held
 from lab.settings import rounds
@@ -18,7 +19,7 @@ from lab.settings import rounds
 from .programs import PARTS, TOOLS, show_tool
 
 NEEDED = pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit", "network")
-pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns, NEEDED]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns(NODE_IS_LOST), NEEDED]
 
 STEPS = ("edit", "commit", "branch", "switch", "revert", "break", "delete", "rapid", "interrupt", "restart")
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
+from lab.complaints import NODE_IS_LOST
 from lab.node import Node
 from lab.processes import run
 from lab.runners import COLD_START, OWN_FAILURE, Checkout, notices
@@ -147,7 +148,7 @@ async def test_bad_input_is_refused_before_any_request(work: Path) -> None:
     assert "run needs a git checkout" in (await checkout.run("true", code=OWN_FAILURE)).stderr
 
 
-@pytest.mark.warns
+@pytest.mark.warns(NODE_IS_LOST)
 async def test_a_call_finds_its_runner_and_is_never_repeated(cluster: Cluster, work: Path) -> None:
     front, *workers = await cluster.add_nodes(0, 1, 1)
     checkout = Checkout(work / "checkout", front.url)

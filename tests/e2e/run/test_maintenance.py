@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
+from lab.complaints import NODE_IS_LOST, STOPS_AT_ONCE
 from lab.node import Node
 from lab.runners import Checkout, RunningCall, show
 from lab.settings import BINARY
@@ -81,7 +82,7 @@ async def test_a_stopping_worker_finishes_its_call_and_takes_no_other(
     await stopping.exited(60)
 
 
-@pytest.mark.warns
+@pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
 async def test_a_node_waits_for_the_calls_of_its_clients_and_external_workers(
     cluster: Cluster, policy: Path, work: Path, gates: Path
 ) -> None:
@@ -130,7 +131,7 @@ async def test_a_call_that_starts_during_the_wait_outlasts_the_restart_of_its_no
     assert (ended.code, ended.stdout) == (0, "ended\n"), ended.stderr
 
 
-@pytest.mark.warns
+@pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
 async def test_systemd_is_told_of_the_wait_and_a_second_signal_ends_it(cluster: Cluster, work: Path, gates: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as systemd:
         systemd.bind(str(gates / "notify"))

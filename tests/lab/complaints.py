@@ -1,0 +1,26 @@
+"""The warnings and errors in the logs of nodes, and patterns for the mark `warns`."""
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+# Nodes on networks of their own warn of this.
+_OPEN_PORT = "anyone who can reach .* can run commands on"
+_WORK_FAILS = "storage is unavailable|New health finding|Task failed because of a fault|Failed to cache the result"
+
+NO_KEY = "no --secret_key: anyone who can reach"
+STOPS_AT_ONCE = "Stopping at once"
+# What a node may say while another is dead, frozen or cut off.
+NODE_IS_LOST = (
+    f"{_WORK_FAILS}|Node not admitted|This node is alone|A node sends gossip but does not answer|Failed to attach to the cluster"
+    "|Stopping a task that waited too long|The scheduler is not reading|Another node has this node's name|Cannot announce this node"
+)
+BUCKET_FAILS = f"{_WORK_FAILS}|; will retry|Still cannot|Write-back failed|Stopping with pending write-backs"
+BUCKET_IS_DAMAGED = f"{_WORK_FAILS}|in the bucket is (damaged|unreadable)|The bucket has lost objects|deleted by another program"
+
+
+def unexpected(logs: Iterable[Path], patterns: Iterable[str] = ()) -> list[str]:
+    """The warnings and errors that match none of the patterns."""
+    expected = re.compile("|".join([_OPEN_PORT, *patterns]))
+    lines = (line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log.read_text(errors="replace")))
+    return [line for line in lines if not expected.search(line)]
