@@ -100,7 +100,7 @@ async def test_an_older_node_is_refused_and_its_disk_and_bucket_open_whole(clust
 
 
 @pytest.mark.parametrize("write_back", [False])
-async def test_a_bucket_of_format_1_is_upgraded_once_its_nodes_have_stopped(cluster: Cluster, folder_bucket: Folder, ledger: Ledger) -> None:
+async def test_format_1_is_upgraded_once_its_nodes_have_stopped(cluster: Cluster, folder_bucket: Folder, ledger: Ledger) -> None:
     version = folder_bucket.path / "v1/meta/version"
     version.parent.mkdir(parents=True)
     version.write_text(FORMAT_1)

@@ -20,7 +20,8 @@ pub struct SavedTree<P> {
     /// The root `Directory`.
     #[serde(flatten)]
     pub root: WireDigest,
-    /// The files' times and modes, which only the commands read. `None` in version 1 of the entries.
+    /// The files' times and modes, which only the commands read. `None` in version 1 of the
+    /// entries.
     pub attributes: Option<WireDigest>,
     /// The paths that the user saved.
     pub paths: P,

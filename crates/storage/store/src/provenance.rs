@@ -12,8 +12,8 @@ use prost::Message as _;
 
 use crate::ActionResult;
 
-/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so any client can decode
-/// the entry.
+/// Marks the entry of `auxiliary_metadata`. Every message decodes as `Empty`, so any client can
+/// decode the entry.
 const TYPE_URL: &str = "buildbuildbuild/provenance/google.protobuf.Empty";
 
 /// What the cluster knows about the writer of a result. This message is a stored format.
