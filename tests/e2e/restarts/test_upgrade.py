@@ -21,7 +21,7 @@ from lab.tasks import wait_until
 
 from .builds import building, progresses, restart
 
-pytestmark = pytest.mark.upgrade
+pytestmark = [pytest.mark.upgrade, pytest.mark.warns("a client without any credential can")]
 OLD_BINARY = Path(os.environ.get("BBB_OLD_BINARY", "")).resolve()
 REFUSED_BINARY = Path(os.environ.get("BBB_REFUSED_BINARY", "")).resolve()
 TOKEN = "bbb_worker"
