@@ -70,7 +70,7 @@ pub struct MemberLoad {
     pub per_processor: f32,
     /// Bytes that the node's local store holds.
     pub stored_bytes: u64,
-    /// The limit of the local store; 0 from releases that do not report it.
+    /// The limit of the local store.
     pub store_limit_bytes: u64,
     /// Whether the disk has no space left.
     pub disk_full: bool,
@@ -80,11 +80,10 @@ pub struct MemberLoad {
     pub bucket_faults: u64,
     /// Rows that could not be recorded in the last hour.
     pub dropped_rows: u64,
-    /// One bit for each kind of health finding that the node reports; 0 from releases that do not
-    /// report them.
+    /// One bit for each kind of health finding that the node reports.
     pub findings: u64,
-    /// The fingerprint of the node's policy file; 0 without one, and `None` from releases that do
-    /// not report it.
+    /// The fingerprint of the node's policy file; 0 without one, and `None` until the node has
+    /// sampled its load.
     pub policy: Option<u64>,
 }
 

@@ -66,12 +66,8 @@ pub(crate) struct Subscribers {
 struct Subscription {
     /// The ID of the subscriber's own series of packs. Relay requests identify nodes by it.
     series: u64,
-    /// Whether the node's last response said that it supports relaying. Otherwise it is called
-    /// directly.
-    knows_relays: bool,
-    /// Whether the node's release announces pending entries, and reads such announcements.
-    knows_pending: bool,
     /// Whether an announcement has failed since the node last got the list of pending entries.
+    /// Such a node is called directly, so that it delays no relay.
     has_missed: bool,
     until: Instant,
     /// `None` unless the last announcement to the node failed.
@@ -89,13 +85,7 @@ impl Subscribers {
 
     /// Subscribes a node, or extends its subscription. Drops expired subscriptions, and those from
     /// before the node's restart.
-    pub(crate) fn add(
-        &self,
-        id: MemberId,
-        series: u64,
-        knows_pending: bool,
-        longest_pause: Duration,
-    ) {
+    pub(crate) fn add(&self, id: MemberId, series: u64, longest_pause: Duration) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
         nodes.retain(|known, subscription| {
@@ -106,8 +96,6 @@ impl Subscribers {
         if nodes.len() < MAX_SUBSCRIBERS {
             let subscription = Subscription {
                 series,
-                knows_relays: previous.is_some_and(|it| it.knows_relays),
-                knows_pending,
                 has_missed: previous.is_some_and(|it| it.has_missed),
                 until: previous.map_or(now, |it| it.until).max(now + sent_for(longest_pause)),
                 failing_since: None,
@@ -123,32 +111,21 @@ impl Subscribers {
     /// Call it before listing the pending entries for a node. Returns whether the node will hear of
     /// all later ones.
     pub(crate) fn catch_up(&self, id: &MemberId) -> bool {
-        lock(&self.nodes).get_mut(id).is_some_and(|subscription| {
-            subscription.has_missed = false;
-            subscription.knows_pending
-        })
-    }
-
-    /// Whether the node of this name announces its own pending entries.
-    pub(crate) fn knows_pending(&self, name: &str) -> bool {
-        lock(&self.nodes)
-            .iter()
-            .any(|(id, subscription)| *id.name == *name && subscription.knows_pending)
+        lock(&self.nodes).get_mut(id).map(|subscription| subscription.has_missed = false).is_some()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.nodes).is_empty()
     }
 
-    /// Returns whether all subscribers that can read the announcement have taken it.
+    /// Returns whether all subscribers have taken the announcement.
     pub(crate) async fn announce_to_all(&self, request: &proto::AnnounceRequest) -> bool {
         let (now, is_relayed) = (Instant::now(), is_relayed(request));
         let (grouped, single): (Vec<_>, Vec<_>) = lock(&self.nodes)
             .iter()
             .filter(|(_, subscription)| now < subscription.until)
-            .filter(|(_, subscription)| request.pending.is_empty() || subscription.knows_pending)
             .map(|(id, subscription)| (id.clone(), *subscription))
-            .partition(|(_, subscription)| is_relayed && subscription.knows_relays);
+            .partition(|(_, subscription)| is_relayed && !subscription.has_missed);
         let groups = grouped.chunks(Self::MAX_GROUP).chain(single.chunks(1));
         let sends = groups.map(|group| self.announce_to_group(group, request));
         join_all(sends).await.into_iter().all(|is_delivered| is_delivered)
@@ -223,8 +200,6 @@ impl Subscribers {
             subscription.failing_since =
                 response.is_err().then(|| subscription.failing_since.unwrap_or(began));
             subscription.has_missed |= response.is_err();
-            subscription.knows_relays =
-                response.as_ref().is_ok_and(|response| response.knows_relays);
         }
         if let Err(error) = &response {
             tracing::debug!(%node, %error, "Failed to announce a write; the next introduction makes up for it");

@@ -1,8 +1,8 @@
 //! Forwards each container image pull to one node, so that the cluster downloads an image from its
 //! registry only once. Rendezvous hashing of the repository name picks that node, the owner.
 //!
-//! A node pulls for itself if the owner runs an older release, is slow or gone, or fails. The owner
-//! may lack credentials or a route to the registry that this node has.
+//! A node pulls for itself if the owner is slow or gone, or fails. The owner may lack
+//! credentials or a route to the registry that this node has.
 
 mod service;
 mod wire;

@@ -127,7 +127,7 @@ impl Introductions {
         let longest_pause = Duration::from_secs(request.longest_pause_s.into());
         let mut pending = None;
         if let Some(from) = wire::read_member(&introduction) {
-            self.register_peer(&from, &introduction, request.knows_pending, longest_pause);
+            self.register_peer(&from, &introduction, longest_pause);
             if request.has_missed {
                 self.writers.stop_relying_on(&from);
             }
@@ -200,7 +200,6 @@ impl Introductions {
         &self,
         member: &MemberId,
         introduction: &proto::Introduction,
-        knows_pending: bool,
         longest_pause: Duration,
     ) {
         if introduction.is_writer {
@@ -210,7 +209,7 @@ impl Introductions {
         }
         if let Some(position) = introduction.position {
             self.bucket.record_position(position.into());
-            self.subscribers.add(member.clone(), position.series, knows_pending, longest_pause);
+            self.subscribers.add(member.clone(), position.series, longest_pause);
         }
     }
 
@@ -291,7 +290,7 @@ impl Introduce for Introductions {
         }
         self.validate(&me.id, &introduction).await?;
         if let Some(member) = wire::read_member(&introduction) {
-            self.register_peer(&member, &introduction, response.knows_pending, Duration::ZERO);
+            self.register_peer(&member, &introduction, Duration::ZERO);
             if let Some(pending) = &response.pending
                 && self.writers.record_list(&member, pending, began..relied_on_until)
                     == Listing::Outdated

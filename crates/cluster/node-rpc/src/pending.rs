@@ -4,7 +4,7 @@
 //! A writer announces each entry to all members before it acknowledges it, and lists its pending
 //! entries in each introduction. So a node has a `mirror` of every writer's keys, and a lookup
 //! needs no call. A writer whose mirror may be incomplete is asked instead: one that this node has
-//! just met, whose announcement may have failed, or that runs an earlier release.
+//! just met, or whose announcement may have failed.
 //!
 //! An entry stays pending until it is in the bucket, so a reader that looks here first and in the
 //! bucket second misses no acknowledged write.
@@ -247,7 +247,7 @@ impl WriteBackNodes {
             .chain(in_zone(/* is_other */ true))
             .filter_map(|member| others.get(&member.id))
             .map(|known| &known.writer);
-        writers.filter(|writer| writer.replica_sender.is_supported()).take(limit).cloned().collect()
+        writers.take(limit).cloned().collect()
     }
 
     /// Asks the node that sent a replica whether the original is still pending.

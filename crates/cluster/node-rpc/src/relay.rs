@@ -103,11 +103,7 @@ impl Relay {
         for (node, series) in self.subscribers.writers_of(|series| recipients.contains(&series)) {
             let subscribers = Arc::clone(&self.subscribers);
             let request = request.clone();
-            calls.push(async move {
-                let answer = subscribers.send(&node, request).await;
-                // A node of an older release ignores `relayed`, so it does not count as reached.
-                answer.is_ok_and(|answer| answer.knows_relays).then_some(series)
-            });
+            calls.push(async move { subscribers.send(&node, request).await.ok().map(|_| series) });
         }
         // The senders must have time left to call a slow recipient themselves.
         let answers = calls.take_until(sleep(self.subscribers.call_timeout() / 2));

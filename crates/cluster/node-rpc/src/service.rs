@@ -66,7 +66,7 @@ impl Node for NodeService {
     }
 
     /// Names the nodes that cache each blob: this one if its disk has the blob, and the one in its
-    /// hints. The first digest has fields of its own, because older releases know only those.
+    /// hints.
     async fn locate(
         &self,
         request: Request<LocateRequest>,
@@ -134,7 +134,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<HoldCopyRequest>>,
     ) -> Result<Response<HoldCopyResponse>, Status> {
-        self.tier.writers().hold_copy(self.tier.me(), request.into_inner()).await?;
+        self.tier.writers().hold_copy(request.into_inner()).await?;
         Ok(Response::new(HoldCopyResponse {}))
     }
 

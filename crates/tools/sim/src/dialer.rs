@@ -15,7 +15,6 @@ use tonic::body::Body;
 use tower::{ServiceExt as _, service_fn};
 
 use crate::{
-    earlier_release::without_new_fields,
     net::{Broken, Host},
     node::Cluster,
     views,
@@ -35,14 +34,15 @@ impl Dialer for SimulatedDialer {
         PeerChannel::new(service_fn(move |request| {
             let cluster = Arc::clone(&cluster);
             async move {
-                let response = call_between_releases(&cluster, from, to, request).await;
+                let response = call(&cluster, from, to, request).await;
                 response.map_err(|Broken| io::Error::other("the simulated link is down"))
             }
         }))
     }
 }
 
-async fn call_between_releases(
+/// The response travels in one piece, once the other node has completed it.
+async fn call(
     cluster: &Cluster,
     from: Host,
     to: Option<Host>,
@@ -50,23 +50,6 @@ async fn call_between_releases(
 ) -> Result<Response<Body>, Broken> {
     let (to, path) = (to.ok_or(Broken)?, request.uri().path());
     cluster.calls_about_pending.fetch_add(path.contains("Pending").into(), Relaxed);
-    let has_earlier = [from, to].iter().any(|host| cluster.machines[*host].has_earlier_release);
-    if !(has_earlier && path.ends_with("/Introduce")) {
-        return call(cluster, from, to, request).await;
-    }
-    let (head, body) = request.into_parts();
-    let request = Request::from_parts(head, without_new_fields(body).await.ok_or(Broken)?);
-    let (head, body) = call(cluster, from, to, request).await?.into_parts();
-    Ok(Response::from_parts(head, without_new_fields(body).await.ok_or(Broken)?))
-}
-
-/// The response travels in one piece, once the other node has completed it.
-async fn call(
-    cluster: &Cluster,
-    from: Host,
-    to: Host,
-    request: Request<Body>,
-) -> Result<Response<Body>, Broken> {
     cluster.net.dial(from, to).await?;
     let node = cluster.machines[to].node().ok_or(Broken)?;
     let services = node.storage.services().ok_or(Broken)?;

@@ -22,7 +22,6 @@ mod client;
 mod clock;
 mod dialer;
 mod disk;
-mod earlier_release;
 mod executor;
 mod external;
 mod faults;

@@ -35,8 +35,6 @@ pub(crate) struct Plan {
     executor_faults: ExecutorFaults,
     /// One in this many machines has write-back; none for 0.
     write_back_one_in: u32,
-    /// The same for an earlier release.
-    earlier_release_one_in: u32,
     pub(crate) fault_kinds: &'static [Fault],
     pub(crate) faults_for: Duration,
     pub(crate) fault_every_ms: u64,
@@ -50,7 +48,6 @@ impl Plan {
         let is_stable = write_back_one_in > 0 && world.one_in(2);
         let mut plan = Self {
             write_back_one_in,
-            earlier_release_one_in: 0,
             fault_kinds: if is_stable { BUCKET_AND_CLOCK_FAULTS } else { ALL_FAULTS },
             nodes: 1 + world.below(5),
             without_slots: 0,
@@ -90,7 +87,6 @@ impl Plan {
         Self {
             nodes: if variant % 16 == 14 { 30 } else { [3, 4, 3, 10, 5][variant % 16 % 5] },
             write_back_one_in: [1, 1, 2][variant % 16 % 3],
-            earlier_release_one_in: [0, 2][variant % 2],
             ..Self::generate(world)
         }
     }
@@ -121,8 +117,7 @@ impl Plan {
             if host % 2 == 0 {
                 offer.platform = platform("pool", "even");
             }
-            let machine = Machine::new(world, host, offer, world.one_in(self.write_back_one_in));
-            Machine { has_earlier_release: world.one_in(self.earlier_release_one_in), ..machine }
+            Machine::new(world, host, offer, world.one_in(self.write_back_one_in))
         });
         let machines = machines.collect();
         let net = Net::new(world);

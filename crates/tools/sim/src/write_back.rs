@@ -1,11 +1,11 @@
 //! Checks the promises of write-back while entries stay pending for long. Machines are lost, join,
-//! freeze and are cut off, and some run a release that announces no pending entries.
+//! freeze and are cut off.
 //!
 //! - Every node serves every acknowledged blob and result: at once if it has not been away, and
 //!   otherwise soon after it has met the others.
 //! - The loss of one machine with its disk loses nothing.
-//! - Unless an earlier release is a member, a lookup makes no more calls in a large cluster than in
-//!   a small one, and does not wait for a frozen member.
+//! - A lookup makes no more calls in a large cluster than in a small one, and does not wait
+//!   for a frozen member.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -59,9 +59,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>) {
         }
     }
     trial.check(&trial.hosts, &trial.acknowledged).await;
-    if trial.is_one_release() {
-        trial.count_calls().await;
-    }
+    trial.count_calls().await;
 }
 
 impl Trial<'_> {
@@ -95,7 +93,7 @@ impl Trial<'_> {
         let (began, asked) = (Instant::now(), self.next_job());
         let lookups = jobs.iter().chain([&asked]).map(|job| self.look_up(others[0], job));
         join_all(lookups).await;
-        if self.is_one_release() && began.elapsed() > MAX_LOOKUP_BESIDE_FROZEN {
+        if began.elapsed() > MAX_LOOKUP_BESIDE_FROZEN {
             let waited = began.elapsed();
             cluster
                 .world
@@ -234,10 +232,6 @@ impl Trial<'_> {
         while !self.hosts.iter().all(|host| holds_for(*host)) {
             sleep(Duration::from_millis(100)).await;
         }
-    }
-
-    fn is_one_release(&self) -> bool {
-        !self.cluster.machines.iter().any(|machine| machine.has_earlier_release)
     }
 
     fn all_but(&self, host: Host) -> Vec<Host> {

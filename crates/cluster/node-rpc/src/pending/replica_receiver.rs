@@ -6,7 +6,6 @@
 
 use std::{io, time::Duration};
 
-use bbb_membership::MemberId;
 use bbb_store::{ActionResult, EntryKind, Error, SourceStream};
 use bbb_tiers::ReplicaOrigin;
 use bytes::{Bytes, BytesMut};
@@ -32,7 +31,6 @@ impl WriteBackNodes {
     /// the replica is in this node's queue.
     pub(crate) async fn hold_copy(
         &self,
-        me: MemberId,
         mut messages: Streaming<HoldCopyRequest>,
     ) -> Result<(), Status> {
         let own = self.own.get();
@@ -48,7 +46,6 @@ impl WriteBackNodes {
         let key = key.as_ref().and_then(read_key);
         let (instance, kind, digest) =
             key.ok_or_else(|| Status::invalid_argument("key is missing or invalid"))?;
-        let is_announced = self.subscribers.knows_pending(&origin_name);
         let origin = ReplicaOrigin { name: origin_name.into(), generation: origin_generation };
         let buffer_bytes = match kind {
             EntryKind::Blob => size_bytes.min(MAX_BUFFERED_BLOB_BYTES),
@@ -76,12 +73,7 @@ impl WriteBackNodes {
         held.map_err(|error| match error {
             Error::Full { .. } => Status::resource_exhausted(error.to_string()),
             _ => Status::unavailable(error.to_string()),
-        })?;
-        // An origin of an earlier release answers for the entry only while it lives.
-        if !is_announced {
-            self.announce(vec![me.name], &instance, kind, digest).await;
-        }
-        Ok(())
+        })
     }
 }
 

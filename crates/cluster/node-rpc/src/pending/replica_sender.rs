@@ -1,12 +1,7 @@
 //! Replicates this node's pending write-backs to one peer, so that an acknowledged write survives
 //! the loss of this node before its upload. Each blob or result is one streaming call.
 
-use std::{
-    future::ready,
-    iter,
-    sync::atomic::{AtomicBool, Ordering},
-    time::Duration,
-};
+use std::{future::ready, iter, time::Duration};
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_membership::MemberId;
@@ -14,7 +9,7 @@ use bbb_store::{Cas, EntryKind, ReadOptions};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tokio::sync::Semaphore;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::key;
 use crate::{CallError, Connections, Peer, call::WaitsFor, proto};
@@ -53,7 +48,6 @@ pub(crate) struct ReplicaSender {
     within: Duration,
     small: Semaphore,
     large: Semaphore,
-    is_supported: AtomicBool,
 }
 
 impl ReplicaSender {
@@ -63,13 +57,7 @@ impl ReplicaSender {
             within: connections.timeouts().replication,
             small: Semaphore::new(MAX_SMALL_IN_FLIGHT),
             large: Semaphore::new(MAX_LARGE_IN_FLIGHT),
-            is_supported: AtomicBool::new(true),
         }
-    }
-
-    /// False once the node has turned out to run a release that holds no replicas.
-    pub(super) fn is_supported(&self) -> bool {
-        self.is_supported.load(Ordering::Relaxed)
     }
 
     /// Returns once the node has queued the replica. `me` is this node.
@@ -113,10 +101,6 @@ impl ReplicaSender {
             .peer
             .client_streaming(permits, "/bbb.peer.v1.Node/HoldCopy", messages.boxed(), within)
             .await;
-        if matches!(&sent, Err(CallError::Refused(status)) if status.code() == Code::Unimplemented)
-        {
-            self.is_supported.store(false, Ordering::Relaxed);
-        }
         sent.map(|proto::HoldCopyResponse {}| ())
     }
 }

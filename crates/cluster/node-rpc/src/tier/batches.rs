@@ -256,8 +256,7 @@ impl BatchSender {
         }
     }
 
-    /// Returns the locations of each digest. A node of an older release answers only for the first,
-    /// so the others are then queried singly.
+    /// Returns the locations of each digest.
     async fn locate(self, batch_key: LocateBatchKey, digests: Vec<Digest>) -> Vec<Vec<String>> {
         let LocateBatchKey { owner, instance } = batch_key;
         let mut encoded = digests.iter().copied().map(wire::digest);

@@ -91,8 +91,7 @@ async fn a_result_is_a_hit_although_the_pack_of_its_output_was_not_announced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_member_of_a_large_cluster_finds_a_write_with_or_without_its_relay() {
     let rig = introduced(&["a", "b", "c", "d", "e", "f", "g", "h", "i", "writer"]).await;
-    // The first announcement shows who knows relays. Then `a` relays, fails as the relay, and
-    // leaves that to `b`.
+    // `a` relays, fails as the relay, and leaves that to `b`.
     for round in 0..4 {
         if round == 2 {
             rig.kill("a");

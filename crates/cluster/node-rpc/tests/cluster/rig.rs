@@ -63,7 +63,7 @@ pub(crate) struct Rig {
     /// A writer that is no member.
     elsewhere: Arc<Bucket>,
     bounds: PeerTimeouts,
-    /// For nodes that are added. With `None` they serve no images to peers, like older releases.
+    /// For nodes that are added. With `None` they serve no images to peers.
     pub(crate) images: Option<bbb_registry::Settings>,
 }
 
