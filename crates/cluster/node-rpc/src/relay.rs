@@ -2,6 +2,9 @@
 //! announcements of many senders into rounds of one call per recipient, so that in a large cluster
 //! a write costs a few calls and not one per member.
 //!
+//! Rounds that carry only packs are spaced out, because their writers have waited far longer for
+//! the bucket. A round with a pending entry begins as soon as the round before has ended.
+//!
 //! Relaying is only an optimisation. The relay reports which nodes it has reached, and the sender
 //! calls the others directly.
 
@@ -15,7 +18,10 @@ use std::{
 use bbb_sync::{SingleFlight, lock};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::{Instant, sleep, timeout_at},
+};
 
 use crate::{
     announcements::{Subscribers, is_relayed},
@@ -29,8 +35,8 @@ use crate::{
 const MAX_ROUND_BYTES: usize = MAX_REQUEST_BYTES / 2;
 const MAX_ROUND_ANNOUNCEMENTS: usize = 4096;
 
-/// Each call of a round delays the next round by this much. An announcement that finds the relay
-/// idle does not wait.
+/// Each call of a round delays the next round by at most this much. An announcement that finds the
+/// relay idle does not wait.
 const PAUSE_PER_CALL: Duration = Duration::from_millis(2);
 
 /// Batches and forwards other nodes' announcements.
@@ -40,12 +46,17 @@ pub(crate) struct Relay {
     next: Mutex<Round>,
     /// The rounds in flight, by number. Each yields the recipients that it has reached.
     rounds: SingleFlight<u64, Vec<u64>>,
+    /// Held by a round with a pending entry, so that such entries share the next round meanwhile.
+    sending: Semaphore,
 }
 
 #[derive(Default)]
 struct Round {
     number: u64,
-    not_before: Option<Instant>,
+    /// The end of the pause after the round before.
+    due: Option<Instant>,
+    /// Notified if the round has a pending entry.
+    is_urgent: Arc<Notify>,
     announcements: Vec<AnnounceRequest>,
     bytes: usize,
     /// The recipients, by the IDs of their pack series. Each gets all announcements of the round.
@@ -54,7 +65,12 @@ struct Round {
 
 impl Relay {
     pub(crate) fn new(subscribers: Arc<Subscribers>) -> Arc<Self> {
-        Arc::new(Self { subscribers, next: Mutex::default(), rounds: SingleFlight::default() })
+        Arc::new(Self {
+            subscribers,
+            next: Mutex::default(),
+            rounds: SingleFlight::default(),
+            sending: Semaphore::new(1),
+        })
     }
 
     /// Relays an announcement. Returns the series of the nodes that have taken it.
@@ -71,11 +87,13 @@ impl Relay {
                 self.rounds.join_or_start(next.number, Arc::clone(self).run_round());
             if !is_joined {
                 // The senders of any announcements left in this round have cancelled their calls.
-                *next =
-                    Round { number: next.number, not_before: next.not_before, ..Round::default() };
+                *next = Round { number: next.number, due: next.due, ..Round::default() };
             }
             if next.bytes > MAX_ROUND_BYTES || next.announcements.len() >= MAX_ROUND_ANNOUNCEMENTS {
                 return Vec::new();
+            }
+            if !announcement.pending.is_empty() {
+                next.is_urgent.notify_one();
             }
             next.bytes += announcement.encoded_len();
             next.announcements.push(announcement);
@@ -88,14 +106,23 @@ impl Relay {
     }
 
     async fn run_round(self: Arc<Self>) -> Vec<u64> {
-        let not_before = lock(&self.next).not_before;
-        if let Some(time) = not_before {
-            sleep_until(time).await;
-        }
+        let (due, is_urgent) = {
+            let next = lock(&self.next);
+            (next.due, Arc::clone(&next.is_urgent))
+        };
+        let permit = async {
+            is_urgent.notified().await;
+            self.sending.acquire().await
+        };
+        // A frozen recipient holds up the round before, so the pause also bounds this wait.
+        let _permit = match due {
+            Some(due) => timeout_at(due, permit).await.ok(),
+            None => None,
+        };
         let Round { announcements, recipients, .. } = {
             let mut next = lock(&self.next);
-            let not_before = Some(Instant::now() + PAUSE_PER_CALL * next.recipients.len() as u32);
-            let following = Round { number: next.number + 1, not_before, ..Round::default() };
+            let due = Some(Instant::now() + PAUSE_PER_CALL * next.recipients.len() as u32);
+            let following = Round { number: next.number + 1, due, ..Round::default() };
             mem::replace(&mut *next, following)
         };
         let request = AnnounceRequest { relayed: announcements, ..Default::default() };
@@ -113,8 +140,38 @@ impl Relay {
 
 #[cfg(test)]
 mod tests {
+    use bbb_membership::MemberId;
+
     use super::*;
-    use crate::{announcements::MAX_RELAYED_BYTES, proto::Position};
+    use crate::{
+        Connections, Dialer, PeerChannel, PeerTimeouts,
+        announcements::MAX_RELAYED_BYTES,
+        proto::{PendingList, Position},
+    };
+
+    /// The relay of the test knows none of the recipients.
+    struct NoPeers;
+
+    impl Dialer for NoPeers {
+        fn dial(&self, _: &MemberId, _: PeerTimeouts) -> PeerChannel {
+            unreachable!()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn packs_wait_for_the_pause_unless_a_pending_entry_joins_them() {
+        let connections = Connections::over(Box::new(NoPeers), PeerTimeouts::default());
+        let relay = Relay::new(Subscribers::new(&connections));
+        let pack = AnnounceRequest { relay_to: (0..30).collect(), ..Default::default() };
+        let pending = AnnounceRequest { pending: vec![PendingList::default()], ..pack.clone() };
+        let began = Instant::now();
+        relay.forward(pack.clone()).await;
+        relay.forward(pending.clone()).await;
+        tokio::join!(relay.forward(pack.clone()), relay.forward(pending));
+        assert_eq!(began.elapsed(), Duration::ZERO);
+        relay.forward(pack).await;
+        assert_eq!(began.elapsed(), PAUSE_PER_CALL * 30);
+    }
 
     #[test]
     fn the_largest_round_fits_in_a_message() {
