@@ -22,7 +22,10 @@ mod workers;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -65,6 +68,8 @@ const UPDATE_EVERY: Duration = Duration::from_millis(250);
 pub(crate) struct NodeHealth {
     /// The state that `/healthz` and the gRPC health service report.
     pub(crate) healthz: Health,
+    /// Whether `/healthz` reports `starting`, whatever the findings.
+    is_starting: Arc<AtomicBool>,
     name: Arc<str>,
     view: Option<watch::Receiver<Arc<ClusterView>>>,
     /// This node's own findings, by the id of their kind.
@@ -98,6 +103,7 @@ impl NodeHealth {
             sources;
         let this = Self {
             healthz: Health::default(),
+            is_starting: Arc::default(),
             name: settings.node_name.as_str().into(),
             view: peers.as_ref().map(|peers| peers.view.clone()),
             diagnoses: Arc::default(),
@@ -180,6 +186,30 @@ impl NodeHealth {
         );
     }
 
+    /// Reports `starting` from now until `started` resolves.
+    pub(crate) fn report_start(
+        &self,
+        started: impl Future<Output = ()> + Send + 'static,
+        tasks: &TaskGroup,
+    ) {
+        let this = self.clone();
+        let set = move |is_starting| {
+            this.is_starting.store(is_starting, Relaxed);
+            this.publish(&lock(&this.diagnoses));
+        };
+        set(true);
+        tasks.spawn_until_stop("start", async move {
+            started.await;
+            set(false);
+        });
+    }
+
+    fn publish(&self, diagnoses: &BTreeMap<&'static str, Diagnosis>) {
+        let starting = self.is_starting.load(Relaxed).then_some(HealthState::Starting);
+        let first = kinds::ALL.iter().find(|kind| diagnoses.contains_key(kind.id));
+        self.healthz.set(starting.or(first.map(|kind| kind.state)).unwrap_or_default());
+    }
+
     fn set(&self, kind: &'static FindingKind, diagnosis: Option<Diagnosis>) {
         let mut diagnoses = lock(&self.diagnoses);
         let before = diagnoses.remove(kind.id);
@@ -187,8 +217,7 @@ impl NodeHealth {
         if before.is_some() == diagnosis.is_some() {
             return;
         }
-        let first = kinds::ALL.iter().find(|kind| diagnoses.contains_key(kind.id));
-        self.healthz.set(first.map(|kind| kind.state).unwrap_or_default());
+        self.publish(&diagnoses);
         drop(diagnoses);
         // Log the kind's general remedy. The diagnosis's own may contain a shell command, which the
         // log's escaping of quotes would break.

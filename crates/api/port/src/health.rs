@@ -42,19 +42,22 @@ pub enum HealthState {
     Degraded(&'static str),
     /// The node has stepped aside, because it cannot work and other nodes can.
     Unfit,
+    /// The node has not met the other nodes yet, so its lookups wait.
+    Starting,
     /// The node is draining. This state is final.
     Stopping,
 }
 
 impl HealthState {
     /// All states but [`Self::Degraded`].
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Ok,
         Self::DiskFull,
         Self::DiskFailing,
         Self::BucketFailing,
         Self::NoPeers,
         Self::Unfit,
+        Self::Starting,
         Self::Stopping,
     ];
 
@@ -76,6 +79,7 @@ impl HealthState {
             Self::NoPeers => "no peers",
             Self::Degraded(name) => name,
             Self::Unfit => "unfit",
+            Self::Starting => "starting",
             Self::Stopping => "stopping",
         }
     }

@@ -162,6 +162,15 @@ impl Membership {
             write_back_nodes,
             peers,
         );
+        if settings.bucket.as_ref().is_some_and(|bucket| bucket.write_back) {
+            if flags.autojoin_s3.is_some()
+                || !flags.join.is_empty()
+                || !flags.autojoin_udp.is_empty()
+            {
+                tier.hold_lookups();
+            }
+            peers.spawn_until_stop("pauses", Arc::clone(&tier).meet_after_pauses());
+        }
         Ok(Self {
             cluster,
             connections,

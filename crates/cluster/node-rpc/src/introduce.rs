@@ -116,12 +116,13 @@ impl Introductions {
         let _already_set = self.on_introduced.set(Box::new(callback));
     }
 
-    /// Answers a node that introduces itself to `me`.
+    /// Answers a node that introduces itself. `view` is this node's.
     pub(crate) async fn handle_introduction(
         &self,
-        me: MemberId,
+        view: &watch::Receiver<Arc<ClusterView>>,
         request: proto::IntroduceRequest,
     ) -> Result<proto::IntroduceResponse, IntroduceError> {
+        let me = view.borrow().me().clone();
         let introduction = request.introduction.unwrap_or_default();
         self.validate(&me, &introduction).await?;
         let longest_pause = Duration::from_secs(request.longest_pause_s.into());
@@ -146,12 +147,16 @@ impl Introductions {
                 self.subscribers.introduce_again(&from);
             }
         }
+        let view = Arc::clone(&view.borrow());
+        let known_nodes = request.is_meeting.then(|| self.writers.known_names(&view));
         Ok(proto::IntroduceResponse {
             // Its position is read after the list, so it covers what has left the queue before.
             introduction: Some(self.introduction(&me)),
             properties: Some((self.own)().into()),
             knows_pending: true,
             pending,
+            is_meeting: self.writers.meeting.is_running(),
+            known_nodes: known_nodes.unwrap_or_default(),
         })
     }
 
@@ -272,6 +277,7 @@ impl Introduce for Introductions {
             longest_pause_s: longest_pause.as_secs() as u32,
             knows_pending: true,
             has_missed: self.subscribers.has_missed(to),
+            is_meeting: self.writers.meeting.is_running(),
         };
         let path = "/bbb.peer.v1.Node/Introduce";
         let peer = self.connections.to(to);
@@ -282,7 +288,7 @@ impl Introduce for Introductions {
             }
             error => IntroduceError::Unreachable(Box::new(error)),
         })?;
-        let introduction = response.introduction.unwrap_or_default();
+        let introduction = response.introduction.clone().unwrap_or_default();
         if *introduction.name != *to.name || introduction.generation < to.generation {
             // Another node has taken over the address; gossip will report that.
             let what = format!("expected the node {to}, but {:?} answered", introduction.name);
@@ -304,6 +310,7 @@ impl Introduce for Introductions {
             self.bucket.follow(position.into(), relied_on_until);
             lock(&self.followed_series).insert(to.clone(), position.series);
         }
+        self.writers.meeting.record(to, began, &response);
         Ok(response.properties.unwrap_or_default().into())
     }
 

@@ -10,11 +10,14 @@
 //! bucket second misses no acknowledged write.
 //!
 //! `announcer` batches the announcements, and `writer` the queries to one node. `lookup` chooses
-//! whom to ask. `replica_sender` and `replica_receiver` replicate an entry to a second writer.
+//! whom to ask. `replica_sender` and `replica_receiver` replicate an entry to a second writer, which
+//! `placement` chooses. `meeting` holds back a node that has started or was paused.
 
 mod announcer;
 mod lookup;
+mod meeting;
 mod mirror;
+mod placement;
 mod replica_receiver;
 mod replica_sender;
 mod writer;
@@ -33,17 +36,17 @@ use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_store::{ActionResult, EntryKind, QueueEntry};
 use bbb_sync::{Breaker, Budget, lock};
-use bbb_tiers::{OriginState, PendingAge, PendingEntries, ReplicaOrigin};
+use bbb_tiers::{PendingAge, PendingEntries, ReplicaOrigin};
 use prost::Message as _;
 use tokio::time::Instant;
 
 use self::{
     announcer::{Announced, Everybody},
     mirror::{Item, Mirror},
-    writer::QueryResponse,
 };
 pub(crate) use self::{
     lookup::{Ask, PendingEntry, PendingLookup},
+    meeting::Meeting,
     mirror::Listing,
     replica_sender::ReplicaData,
     writer::WriterClient,
@@ -64,6 +67,7 @@ const MAX_MIRRORED: usize = 250_000;
 pub struct WriteBackNodes {
     connections: Arc<Connections>,
     pub(crate) subscribers: Arc<Subscribers>,
+    pub(crate) meeting: Meeting,
     announcer: Arc<Batcher<Everybody>>,
     group: TaskGroup,
     /// This node's write-back queue; unset if it has none.
@@ -93,6 +97,7 @@ impl WriteBackNodes {
             connections,
             announcer: announcer::start(&subscribers, group),
             subscribers,
+            meeting: Meeting::default(),
             group: group.clone(),
             own: OnceLock::new(),
             others: Mutex::default(),
@@ -114,6 +119,14 @@ impl WriteBackNodes {
     /// Whether any other node is a writer.
     pub(crate) fn has_others(&self) -> bool {
         !lock(&self.others).is_empty()
+    }
+
+    /// The names of all members, and of the writers that are about to become members.
+    pub(crate) fn known_names(&self, view: &ClusterView) -> Vec<String> {
+        let writers = self.current(view);
+        let newcomers = writers.keys().filter(|id| !view.contains(id));
+        let members = view.members().iter().map(|member| &member.id);
+        members.chain(newcomers).map(|id| id.name.to_string()).collect()
     }
 
     /// Notes that a node has introduced itself as a writer.
@@ -191,11 +204,6 @@ impl WriteBackNodes {
         }
     }
 
-    /// Like [`Self::stop_relying_on`], for every writer.
-    pub(crate) fn stop_relying_on_all(&self) {
-        lock(&self.others).values_mut().for_each(|known| known.mirror.note_gap());
-    }
-
     /// Answers another node's [`Self::find_by_hash`].
     pub(crate) fn handle_find_by_hash(
         &self,
@@ -227,53 +235,33 @@ impl WriteBackNodes {
         }
     }
 
-    /// The members that may store this node's replicas, best first. Each node prefers its own zone,
-    /// and there the next node by name, so that the load is even, and a result is replicated to the
-    /// same node as its blobs.
+    /// The members that may store this node's replicas, best first.
     pub(crate) fn replica_targets(
         &self,
         view: &ClusterView,
         limit: usize,
     ) -> Vec<Arc<WriterClient>> {
-        let members = view.members();
-        let (before, after) =
-            members.split_at(members.partition_point(|member| member.id.name <= view.me().name));
         let others = lock(&self.others);
-        let staying = after.iter().chain(before).filter(|member| !member.properties.is_leaving);
-        let in_zone = |is_other| {
-            staying.clone().filter(move |member| view.is_in_other_zone(&member.id) == is_other)
-        };
-        let writers = in_zone(/* is_other */ false)
-            .chain(in_zone(/* is_other */ true))
-            .filter_map(|member| others.get(&member.id))
-            .map(|known| &known.writer);
-        writers.take(limit).cloned().collect()
+        let targets = placement::ranked(view, |id| others.contains_key(id));
+        targets.filter_map(|id| Some(Arc::clone(&others.get(id)?.writer))).take(limit).collect()
     }
 
-    /// Asks the node that sent a replica whether the original is still pending.
-    pub(crate) async fn origin_state(
+    /// Asks the node that sent a replica whether it will upload the entry.
+    pub(crate) async fn is_left_to(
         &self,
         view: &ClusterView,
         origin: &ReplicaOrigin,
         replica: &QueueEntry,
-    ) -> OriginState {
+    ) -> bool {
         let is_origin =
             |id: &MemberId| id.name == origin.name && id.generation == origin.generation;
         let writer = (self.current(view).iter())
             .find_map(|(id, known)| is_origin(id).then(|| Arc::clone(&known.writer)));
-        let Some(writer) = writer else { return OriginState::Unknown };
+        let Some(writer) = writer else { return false };
         let keys = Arc::from([key(&replica.instance, replica.kind, replica.digest)]);
-        match writer.query(&keys).await {
-            // Another generation at the same address may have started with an empty disk.
-            Some(QueryResponse { found, generation }) if generation == origin.generation => {
-                match found[..] {
-                    // The origin has no entry, or only a replica of another node's write.
-                    [] | [(_, PendingAge::Copied(_))] => OriginState::Finished,
-                    _ => OriginState::Pending,
-                }
-            }
-            _ => OriginState::Unknown,
-        }
+        // Two nodes that have only replicas must not wait for each other.
+        let found = writer.query(&keys).await.unwrap_or_default();
+        found.iter().any(|(_, age)| !matches!(age, PendingAge::Copied(_)))
     }
 
     /// Reads a pending result from another node. Returns `None` if it is no longer pending, or the

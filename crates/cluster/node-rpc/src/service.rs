@@ -49,7 +49,7 @@ impl Node for NodeService {
         &self,
         request: Request<IntroduceRequest>,
     ) -> Result<Response<IntroduceResponse>, Status> {
-        match self.introductions.handle_introduction(self.tier.me(), request.into_inner()).await {
+        match self.introductions.handle_introduction(&self.tier.view, request.into_inner()).await {
             Ok(answer) => Ok(Response::new(answer)),
             Err(IntroduceError::Refused(why)) => Err(Status::failed_precondition(why)),
             Err(IntroduceError::Unreachable(error)) => {

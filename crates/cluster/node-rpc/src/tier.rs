@@ -23,6 +23,7 @@ mod copies;
 mod fetch;
 pub(crate) use fetch::{READ, ReadChunk};
 mod index;
+mod meeting;
 mod own;
 mod peer_read;
 mod pending;
@@ -67,7 +68,7 @@ impl Default for PeerTierSettings {
 /// This node's access to the caches of its peers.
 pub struct PeerTier {
     bucket: Arc<dyn SharedStore>,
-    view: watch::Receiver<Arc<ClusterView>>,
+    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
     listed: ListedNodes,
     connections: Arc<Connections>,
     writers: Arc<WriteBackNodes>,
@@ -154,8 +155,12 @@ impl PeerTier {
     /// Finds a blob of unknown size among the pending writes of other nodes. The size in `hash` is
     /// ignored.
     pub async fn pending_by_hash(&self, instance: &InstanceName, hash: Digest) -> Option<Digest> {
-        let view = Arc::clone(&self.view.borrow());
-        self.writers.find_by_hash(&view, instance, hash).await
+        self.writers.meeting.ended().await;
+        self.writers.find_by_hash(&self.current_view(), instance, hash).await
+    }
+
+    fn current_view(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.view.borrow())
     }
 
     pub(crate) fn writers(&self) -> &WriteBackNodes {

@@ -76,7 +76,7 @@ impl Bucket {
 #[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl BucketIndex for Bucket {
-    async fn catch_up(&self) -> Result<()> {
+    async fn catch_up(&self, _: &InstanceName, _: &[Digest]) -> Result<()> {
         self.packs.catch_up().await.map_err(unavailable)
     }
 

@@ -101,7 +101,7 @@ impl LayerFetcher {
         let mut missing = stores.cas.find_missing(layers).await?;
         if let Some(index) = stores.index().filter(|_| !missing.is_empty()) {
             // Another node may just have stored them, so refresh the bucket index and look again.
-            index.catch_up().await?;
+            index.catch_up(instance, &missing).await?;
             missing = stores.cas.find_missing(&missing).await?;
         }
         Ok(missing.into_iter().collect())

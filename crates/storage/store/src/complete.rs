@@ -83,7 +83,7 @@ impl<T: ?Sized> Complete<T> {
         match self.trees.index().filter(|_| !references.missing.is_empty()) {
             None => Ok(references),
             Some(index) => {
-                index.catch_up().await?;
+                index.catch_up(self.trees.instance(), &references.missing).await?;
                 Box::pin(self.references(key, entry)).await
             }
         }
@@ -258,7 +258,7 @@ mod tests {
 
     #[dyn_async]
     impl BucketIndex for LateIndex {
-        async fn catch_up(&self) -> Result<()> {
+        async fn catch_up(&self, _: &InstanceName, _: &[Digest]) -> Result<()> {
             self.0.add("late");
             Ok(())
         }

@@ -123,6 +123,11 @@ impl Trees {
     }
 
     /// The index of the bucket behind the CAS, if there is a bucket.
+    /// The instance whose trees these are.
+    pub const fn instance(&self) -> &InstanceName {
+        &self.instance
+    }
+
     pub(crate) fn index(&self) -> Option<&dyn BucketIndex> {
         self.index.as_deref()
     }

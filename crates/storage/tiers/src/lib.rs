@@ -49,6 +49,6 @@ pub use by_owner::Owners;
 pub use reuse_chunks::{ChunkOrigins, ChunkSource};
 pub use stack::{Tiers, TiersSettings, Upstream};
 pub use write_back::{
-    OriginState, PendingAge, PendingEntries, PendingWriteBacks, Replica, ReplicaAvailability,
-    ReplicaOrigin, ReplicaPeers, WriteBackQueue, WriteBackSettings,
+    PendingAge, PendingEntries, PendingWriteBacks, Replica, ReplicaAvailability, ReplicaOrigin,
+    ReplicaPeers, WriteBackQueue, WriteBackSettings,
 };

@@ -9,8 +9,8 @@ use std::{fmt, sync::Arc};
 use bbb_digest::InstanceName;
 use bbb_lifecycle::TaskGroup;
 use bbb_store::{
-    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, Complete, LocalFiles, LocalStore,
-    TreeCache, Trees,
+    ActionCache, BackingStore, BackingStores, BucketIndex, Cas, LocalFiles, LocalStore, TreeCache,
+    Trees,
 };
 
 use crate::{
@@ -155,7 +155,7 @@ impl Tiers {
         Arc::new(QueuedBlobs { inner: blobs, local, queue, target: self.upload_target(instance) })
     }
 
-    /// The results of an instance. Wrap them in [`Complete`] to check that their blobs exist.
+    /// The results of an instance. [`Complete`](bbb_store::Complete) checks that their blobs exist.
     pub fn action_cache(&self, instance: &InstanceName) -> Arc<dyn ActionCache> {
         let inner = self.stored_results(instance);
         let Some(queue) = self.queue.clone() else { return inner };
@@ -252,20 +252,12 @@ impl Tiers {
 
     /// The stores to which write-back uploads an instance's pending entries.
     fn upload_target(&self, instance: &InstanceName) -> UploadTarget {
-        // Reads may come from the local cache, but only the backing store answers existence checks.
         let cas = self.by_owner(instance, |route| route.cached);
-        let cache = Arc::clone(&self.write_back_trees);
-        let trees = Arc::new(
-            Trees::new(instance.clone(), Arc::clone(&cas), cache).with_index(self.index.clone()),
-        );
+        let trees = Arc::new(Trees::new(instance.clone(), cas, Arc::clone(&self.write_back_trees)));
         UploadTarget {
             instance: instance.clone(),
             cas: self.by_owner(instance, |route| route.backing_store),
-            results: Arc::new(Complete::new(
-                self.stored_results(instance),
-                cas,
-                Arc::clone(&trees),
-            )),
+            results: self.stored_results(instance),
             trees,
         }
     }

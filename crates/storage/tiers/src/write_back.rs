@@ -3,6 +3,7 @@
 //!
 //! - A pending entry survives `kill -9`, is never evicted, is readable, and counts as present.
 //! - A result is uploaded after the blobs of this queue that it needs, and waits for no others.
+//!   Those may be pending on a node that is down, so no missing blob is a reason to drop a result.
 //! - An entry that keeps failing is set aside: it is retried rarely, and delays neither other
 //!   entries nor a stop.
 //! - A result that waited over a restart or for minutes does not replace a result in the backing
@@ -35,5 +36,5 @@ pub use peer_access::PendingEntries;
 pub use pending_since::PendingAge;
 pub(crate) use queue::UploadTarget;
 pub use queue::{WriteBackQueue, WriteBackSettings};
-pub use replication::{OriginState, Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
+pub use replication::{Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
 pub(crate) use results::QueuedResults;

@@ -247,18 +247,15 @@ impl Splice {
             let what = format!("add up to {sum} bytes, but the blob has {size}");
             return Err(Invalid::new("chunk_digests", what).into_status());
         }
-        let mut absent = cas.find_missing(&self.chunks).await;
-        if let Some(index) =
-            stores.index().filter(|_| absent.as_ref().is_ok_and(|it| !it.is_empty()))
-        {
-            // Another node may just have stored the chunks, so update the bucket index before
-            // failing.
-            index.catch_up().await.map_err(|error| error.into_status())?;
-            absent = cas.find_missing(&self.chunks).await;
+        let absent = async || cas.find_missing(&self.chunks).await.map_err(Error::into_status);
+        let mut missing = absent().await?;
+        if let Some(index) = stores.index().filter(|_| !missing.is_empty()) {
+            // Another node may just have stored the chunks, so look for them before failing.
+            index.catch_up(stores.trees.instance(), &missing).await.map_err(Error::into_status)?;
+            missing = absent().await?;
         }
-        let absent = absent.map_err(|error| error.into_status())?;
-        if let Some(first) = absent.first() {
-            let count = absent.len();
+        if let Some(first) = missing.first() {
+            let count = missing.len();
             return Err(not_found(format!("{count} chunks are not stored here, first {first}")));
         }
         let chunks = Arc::clone(cas);

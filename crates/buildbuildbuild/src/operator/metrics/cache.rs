@@ -104,6 +104,6 @@ fn write_back(scrape: &mut Scrape, queue: PendingWriteBacks) {
     scrape.gauge("buildbuildbuild_write_back_set_aside", help, queue.set_aside as f64);
     let help = "Entries uploaded to the bucket.";
     scrape.counter("buildbuildbuild_write_back_written_total", help, queue.written as f64);
-    let help = "Entries given up because they were damaged or incomplete.";
+    let help = "Entries given up because they were damaged.";
     scrape.counter("buildbuildbuild_write_back_dropped_total", help, queue.dropped as f64);
 }

@@ -67,6 +67,24 @@ impl WriteBackNodes {
         blobs
     }
 
+    /// Asks the writers with complete mirrors for blobs that seem to be missing. A writer that has
+    /// one has a gap in its mirror, so lookups ask that writer until its next list.
+    pub(crate) async fn check_mirrors(
+        &self,
+        view: &ClusterView,
+        instance: &InstanceName,
+        missing: &[Digest],
+    ) {
+        let mut mirrored = Vec::new();
+        self.visit_mirrors(view, |writer, _| mirrored.push(Arc::clone(writer)));
+        let check = async |writer: Arc<WriterClient>| {
+            if !pending_on(&writer, instance, missing).await.is_empty() {
+                self.stop_relying_on(writer.id());
+            }
+        };
+        join_all(mirrored.into_iter().map(&check)).await;
+    }
+
     /// Finds the nodes from which a pending blob or result can be read.
     pub(crate) async fn find(
         &self,
@@ -94,11 +112,14 @@ impl WriteBackNodes {
         let keys = Arc::from([key(instance, kind, digest)]);
         let query =
             async |writer: Arc<WriterClient>| (writer.id().clone(), writer.query(&keys).await);
-        let holders = self.all_but_a_slow_last(holders.into_iter().map(&query).collect());
+        // Without the only holder of a result, the lookup could serve an older one from the bucket.
+        let needs_one = kind == EntryKind::Result && lookup.entries.is_empty();
+        let holders =
+            self.all_but_a_slow_last(needs_one, holders.into_iter().map(&query).collect());
         let (holders, others) = futures::join!(holders, join_all(others.into_iter().map(&query)));
         for (id, response) in holders.into_iter().chain(others) {
             match response {
-                Some(QueryResponse { found, .. }) => lookup.entries.extend(
+                Some(found) => lookup.entries.extend(
                     found.first().map(|&(_, since)| PendingEntry { node: Some(id), since }),
                 ),
                 None if view.contains(&id) => lookup.unresponsive = Some(id),
@@ -159,12 +180,16 @@ impl WriteBackNodes {
     }
 
     /// Each entry is on two nodes, so a frozen one need not hold up the lookup, unless the other
-    /// has failed.
+    /// has failed. With `needs_one`, the first answer is awaited in any case.
     async fn all_but_a_slow_last(
         &self,
+        needs_one: bool,
         mut queries: FuturesUnordered<impl Future<Output = Response>>,
     ) -> Vec<Response> {
         let mut responses: Vec<Response> = Vec::new();
+        if needs_one {
+            responses.extend(queries.next().await);
+        }
         while queries.len() > usize::from(responses.iter().all(|(_, answer)| answer.is_some())) {
             responses.extend(queries.next().await);
         }
@@ -183,7 +208,7 @@ async fn pending_on(
     let mut pending = Vec::new();
     for blobs in blobs.chunks(MAX_KEYS_PER_QUERY) {
         let keys = blobs.iter().map(|blob| key(instance, EntryKind::Blob, *blob)).collect();
-        let Some(QueryResponse { found, .. }) = writer.query(&keys).await else { break };
+        let Some(found) = writer.query(&keys).await else { break };
         pending.extend(found.into_iter().map(|(at, _)| blobs[at]));
     }
     pending

@@ -22,13 +22,9 @@ pub(super) const MAX_KEYS_PER_QUERY: usize = 1024;
 /// The most queries that wait for the next call. Further callers wait for a place.
 const MAX_QUEUED_QUERIES: usize = 4096;
 
-/// The answer to one query.
-pub(super) struct QueryResponse {
-    /// The positions of the pending keys in the query, each with how long it has been pending.
-    pub(super) found: Vec<(usize, PendingAge)>,
-    /// The generation of the node that answered, which increases when it restarts or rejoins.
-    pub(super) generation: u64,
-}
+/// The answer to one query: the positions of the pending keys in it, each with how long it has been
+/// pending.
+pub(super) type QueryResponse = Vec<(usize, PendingAge)>;
 
 struct PendingQuery {
     keys: Arc<[proto::PendingKey]>,
@@ -101,9 +97,7 @@ async fn send_all(peer: Peer, mut queue: mpsc::Receiver<PendingQuery>, within: D
             .call(peer.force_permits(), "/bbb.peer.v1.Node/FindPending", request, within)
             .await
         {
-            Ok(proto::FindPendingResponse { found, generation, .. }) => {
-                distribute(found, generation, batch);
-            }
+            Ok(proto::FindPendingResponse { found, .. }) => distribute(found, batch),
             Err(error) => {
                 tracing::debug!(?peer, %error, "Failed to ask a node for its pending entries");
             }
@@ -112,7 +106,7 @@ async fn send_all(peer: Peer, mut queue: mpsc::Receiver<PendingQuery>, within: D
 }
 
 /// Gives each query its part of the answer.
-fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<PendingQuery>) {
+fn distribute(mut found: Vec<proto::FoundPending>, batch: Vec<PendingQuery>) {
     found.sort_unstable_by_key(|found| found.index);
     let mut found = found.into_iter().peekable();
     let mut start = 0;
@@ -130,7 +124,7 @@ fn distribute(mut found: Vec<proto::FoundPending>, generation: u64, batch: Vec<P
             (index as usize - start, since)
         });
         // The caller may have stopped waiting.
-        let _left = reply.send(QueryResponse { found: part.collect(), generation });
+        let _left = reply.send(part.collect());
         start = end;
     }
 }

@@ -6,16 +6,15 @@ use std::sync::Arc;
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_dyn_async::dyn_async;
-use bbb_membership::ClusterView;
 use bbb_store::{ActionResult, Cas, EntryKind, QueueEntry, Result};
-use bbb_tiers::{OriginState, Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
+use bbb_tiers::{Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
 use prost::Message as _;
 
 use super::PeerTier;
 use crate::{pending::ReplicaData, stats::add};
 
-/// How many peers are tried before the entry is written through to the bucket.
-const MAX_PEERS_TRIED: usize = 3;
+/// How many peers are tried beyond those that are wanted.
+const MAX_SPARE_PEERS: usize = 2;
 
 impl PeerTier {
     async fn replicate(
@@ -23,21 +22,31 @@ impl PeerTier {
         instance: &InstanceName,
         digest: Digest,
         data: ReplicaData<'_>,
+        wanted: usize,
     ) -> Replica {
+        // A node that is not met yet would not hear of the entry.
+        self.writers.meeting.ended().await;
         let view = self.current_view();
-        for peer in self.writers.replica_targets(&view, MAX_PEERS_TRIED) {
+        let mut holders = Vec::new();
+        for peer in self.writers.replica_targets(&view, wanted + MAX_SPARE_PEERS) {
             match peer.replica_sender.send(view.me(), instance, digest, data.clone()).await {
                 Ok(()) => {
                     add(&self.counters.copies, 1);
-                    return Replica::On(Arc::clone(&peer.id().name));
+                    holders.push(Arc::clone(&peer.id().name));
                 }
                 Err(error) => {
                     tracing::debug!(holder = %peer.id(), %digest, %error, "Failed to copy a write-back to another node");
                 }
             }
+            if holders.len() == wanted {
+                break;
+            }
         }
-        self.log_no_replica();
-        Replica::Refused
+        if holders.is_empty() {
+            self.log_no_replica();
+            return Replica::Refused;
+        }
+        Replica::On(holders)
     }
 
     fn log_no_replica(&self) {
@@ -48,17 +57,16 @@ impl PeerTier {
             );
         }
     }
-
-    fn current_view(&self) -> Arc<ClusterView> {
-        Arc::clone(&self.view.borrow())
-    }
 }
 
 #[dyn_async]
 impl ReplicaPeers for PeerTier {
     fn availability(&self) -> ReplicaAvailability {
         let view = self.current_view();
-        if view.is_alone() && self.listed.exceed(&view) {
+        if self.is_meeting() {
+            // `replicate` waits for the members.
+            ReplicaAvailability::Possible
+        } else if view.is_alone() && self.listed.exceed(&view) {
             // The other nodes may serve the same clients, and would miss what is pending here.
             ReplicaAvailability::Impossible
         } else if view.is_alone() {
@@ -76,12 +84,13 @@ impl ReplicaPeers for PeerTier {
         instance: &InstanceName,
         digest: Digest,
         local: &dyn Cas,
+        wanted: usize,
     ) -> Replica {
         let is_in_bucket = self.bucket.unknown(instance, &[digest]).is_empty();
         if is_in_bucket {
             return Replica::NotNeeded;
         }
-        self.replicate(instance, digest, ReplicaData::Blob(local)).await
+        self.replicate(instance, digest, ReplicaData::Blob(local), wanted).await
     }
 
     async fn replicate_result(
@@ -89,8 +98,10 @@ impl ReplicaPeers for PeerTier {
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
+        wanted: usize,
     ) -> Replica {
-        self.replicate(instance, action, ReplicaData::Result(result.encode_to_vec().into())).await
+        let data = ReplicaData::Result(result.encode_to_vec().into());
+        self.replicate(instance, action, data, wanted).await
     }
 
     async fn announce(
@@ -101,14 +112,14 @@ impl ReplicaPeers for PeerTier {
         replica: Replica,
     ) {
         let mut holders = vec![self.me().name];
-        if let Replica::On(name) = replica {
-            holders.push(name);
+        if let Replica::On(names) = replica {
+            holders.extend(names);
         }
         self.writers.announce(holders, instance, kind, digest).await;
     }
 
-    async fn origin_state(&self, origin: &ReplicaOrigin, replica: &QueueEntry) -> OriginState {
-        self.writers.origin_state(&self.current_view(), origin, replica).await
+    async fn is_left_to(&self, origin: &ReplicaOrigin, replica: &QueueEntry) -> bool {
+        self.writers.is_left_to(&self.current_view(), origin, replica).await
     }
 
     async fn is_uploaded(&self, instance: &InstanceName, digest: Digest) -> Result<bool> {

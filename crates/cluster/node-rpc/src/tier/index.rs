@@ -28,9 +28,9 @@ struct MemberIndex {
 #[deny(clippy::missing_trait_methods)]
 impl BucketIndex for MemberIndex {
     /// A writer whose link to this node is cut cannot say that an announcement was lost.
-    async fn catch_up(&self) -> Result<()> {
-        self.tier.writers.stop_relying_on_all();
-        self.bucket.catch_up().await
+    async fn catch_up(&self, instance: &InstanceName, missing: &[Digest]) -> Result<()> {
+        self.tier.writers.check_mirrors(&self.tier.current_view(), instance, missing).await;
+        self.bucket.catch_up(instance, missing).await
     }
 
     async fn chunks(&self, instance: &InstanceName, digest: Digest) -> Result<Option<Vec<Digest>>> {

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{InstanceTier, peer_read::PeerRead};
 use crate::pending::{Ask, PendingEntry, PendingLookup};
 
-/// If a blob or result is pending on several nodes, at most this many of them are read.
+/// If a blob is pending on several nodes, at most this many of them are read.
 const MAX_WRITERS_READ: usize = 3;
 
 /// From this size on, a PUT and a GET cost less than moving the blob between zones, at Amazon's
@@ -44,6 +44,7 @@ impl InstanceTier {
         options: ReadOptions,
     ) -> Result<Blob> {
         let tier = &self.tier;
+        tier.writers.meeting.ended().await;
         let may_lack_writers = tier.listed.exceed(&tier.view.borrow()) && tier.writers.is_writer();
         match self.get_from_known(digest, options).await {
             Err(Error::Missing(_)) if may_lack_writers => {
@@ -74,7 +75,7 @@ impl InstanceTier {
     ) -> Result<Blob> {
         let PendingLookup { entries, mut unresponsive } =
             self.pending(ask, EntryKind::Blob, digest).await;
-        let view = Arc::clone(&self.tier.view.borrow());
+        let view = self.tier.current_view();
         let mut writers: Vec<_> =
             entries.into_iter().filter_map(|it| Some((it.node?, it.since))).collect();
         // This node's zone first, and an original before its replica.
@@ -131,17 +132,18 @@ impl InstanceTier {
         &self,
         digests: &[Digest],
     ) -> Result<Vec<Digest>> {
+        self.tier.writers.meeting.ended().await;
         if !self.tier.writers.has_others() && !self.tier.writers.is_writer() {
             return self.bucket.find_missing(digests).await;
         }
         let unknown = self.tier.bucket.unknown(&self.instance, digests);
-        let view = Arc::clone(&self.tier.view.borrow());
+        let view = self.tier.current_view();
         let not_pending = self.tier.writers.not_pending(&view, &self.instance, unknown).await;
         self.bucket.find_missing(&not_pending).await
     }
 
     async fn pending(&self, ask: Ask, kind: EntryKind, digest: Digest) -> PendingLookup {
-        let view = Arc::clone(&self.tier.view.borrow());
+        let view = self.tier.current_view();
         self.tier.writers.find(&view, ask, &self.instance, kind, digest).await
     }
 }
@@ -160,7 +162,6 @@ impl WithPendingResults {
         let mut entries =
             self.instance_tier.pending(Ask::Holders, EntryKind::Result, action).await.entries;
         entries.sort_by_key(|entry| entry.since);
-        entries.truncate(MAX_WRITERS_READ);
         let read = |PendingEntry { node, since, .. }| async move {
             let result = match node {
                 Some(writer) => tier.writers.read_result(&writer, instance, action).await,
@@ -182,7 +183,9 @@ impl WithPendingResults {
 #[deny(clippy::missing_trait_methods)]
 impl ActionCache for WithPendingResults {
     async fn get(&self, action: Digest) -> Result<Option<Arc<ActionResult>>> {
-        if !self.instance_tier.tier.writers.has_others() {
+        let writers = &self.instance_tier.tier.writers;
+        writers.meeting.ended().await;
+        if !writers.has_others() {
             return self.results.get(action).await;
         }
         Box::pin(self.get_newest(action)).await

@@ -105,6 +105,20 @@ async fn an_input_tree_is_complete_although_its_announcement_was_lost() {
 }
 
 #[tokio::test]
+async fn a_lost_blob_leaves_the_mirrors_in_use() {
+    let rig = with_writers(&NAMES).await;
+    let [a, c] = ["a", "c"].map(|name| rig.node(name));
+    let index = c.peers.with_pending_index(Arc::clone(&c.bucket).index().unwrap());
+    index.catch_up(&instance(), &[blob(10).0]).await.unwrap();
+    // Only a lookup that asks the writers would find this blob.
+    let unannounced = blob(100);
+    c.link.set(State::Cut);
+    write(a, &unannounced).await;
+    c.link.set(State::Whole);
+    assert_eq!(c.cas().find_missing(&[unannounced.0]).await.unwrap(), [unannounced.0]);
+}
+
+#[tokio::test]
 async fn a_node_that_has_not_found_the_listed_nodes_shares_blobs_through_the_bucket() {
     let mut rig = with_writers(&["a", "b"]).await;
     rig.add_node("isolated", true).await;

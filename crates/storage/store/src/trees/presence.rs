@@ -90,11 +90,12 @@ impl Trees {
                 Ok(_) | Err(TreeError::Storage(Error::Missing(_))) => {}
                 Err(error) => return Err(error),
             }
-            if let Some(index) = self.index() {
-                // The bucket index may lack another node's latest writes, so load them first.
-                index.catch_up().await?;
+            let mut missing = self.missing(root).await?;
+            if let Some(index) = self.index().filter(|_| !missing.is_empty()) {
+                // This node may not know another node's latest writes, so look for them first.
+                index.catch_up(&self.instance, &missing).await?;
+                missing = self.missing(root).await?;
             }
-            let missing = self.missing(root).await?;
             if !missing.is_empty() {
                 return Ok(TreePresence::Missing(missing));
             }

@@ -15,7 +15,7 @@ struct ChunkLists(HashMap<Digest, Vec<Digest>>);
 
 #[dyn_async]
 impl BucketIndex for ChunkLists {
-    async fn catch_up(&self) -> Result<()> {
+    async fn catch_up(&self, _: &InstanceName, _: &[Digest]) -> Result<()> {
         Ok(())
     }
 

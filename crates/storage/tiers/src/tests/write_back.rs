@@ -224,20 +224,27 @@ async fn result_is_uploaded_after_its_blobs() {
     rig.remote.pause_calls();
     let digest = rig.put(100).await;
     rig.results.put(action("good"), result_of(digest, 0)).await.unwrap();
-    // A result whose blob is missing is dropped.
-    rig.results.put(action("bad"), result_of(action("absent"), 0)).await.unwrap();
     until(|| rig.remote.puts.load(Ordering::SeqCst) == 1).await;
     assert!(rig.remote.result(action("good")).is_none());
     rig.remote.resume_calls();
     until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
     assert!(rig.remote.result(action("good")).is_some());
-    assert!(rig.remote.result(action("bad")).is_none());
-    assert_eq!(rig.tiers.pending_counts().dropped, 1);
+}
+
+/// The blob may be pending on a node that has not started yet.
+#[tokio::test(flavor = "multi_thread")]
+async fn result_is_uploaded_although_its_blob_is_not_found() {
+    let rig = rig().await;
+    let result = result_of(action("elsewhere"), 0);
+    rig.results.put(action("early"), result).await.unwrap();
+    until_written(&rig.tiers).await;
+    assert!(rig.remote.result(action("early")).is_some());
+    assert_eq!(rig.tiers.pending_counts().dropped, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_pending_blob_is_dropped_with_its_results() {
+async fn damaged_pending_blob_is_dropped_and_holds_up_no_result() {
     let rig = rig().await;
     rig.remote.is_down.store(true, Ordering::SeqCst);
     let bad = rig.put(100_000).await;
@@ -258,10 +265,8 @@ async fn damaged_pending_blob_is_dropped_with_its_results() {
     let rig = Rig::write_back(dir, remote, 1 << 30, settings()).await;
     until_written(&rig.tiers).await;
     assert!(!rig.remote.has(bad) && rig.remote.has(good));
-    assert!(rig.remote.result(action("bad")).is_none());
-    assert!(rig.remote.result(action("good")).is_some());
-    // The damaged blob and the result that needs it.
-    assert_eq!(rig.tiers.pending_counts().dropped, 2);
+    assert!(["bad", "good"].iter().all(|name| rig.remote.result(action(name)).is_some()));
+    assert_eq!(rig.tiers.pending_counts().dropped, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,6 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{
     backlog::{SET_ASIDE_AFTER, SizeClass},
     queue::{UploadTarget, WriteBackQueue},
-    replication::OriginState,
 };
 
 /// The memory for the small entries that are being uploaded.
@@ -149,18 +148,13 @@ impl WriteBackQueue {
         let Some((origin, peers)) = origin.zip(self.peers()) else { return Ok(None) };
         // A stopping node cannot wait for the origin, so it acts as if the origin were gone.
         let is_stopping = self.state().backlog.is_stopping();
-        let original = if is_stopping {
-            OriginState::Unknown
-        } else {
-            peers.origin_state(&origin, entry).await
-        };
-        let is_done = match (original, entry.kind) {
-            (OriginState::Pending, _) => return Ok(Some(UploadOutcome::LeftToOrigin)),
-            // Ask the bucket even if the origin is done, because it may have dropped the blob as
-            // damaged.
-            (_, EntryKind::Blob) => peers.is_uploaded(&entry.instance, entry.digest).await?,
-            (original, EntryKind::Result) => original == OriginState::Finished,
-        };
+        if !is_stopping && peers.is_left_to(&origin, entry).await {
+            return Ok(Some(UploadOutcome::LeftToOrigin));
+        }
+        // The origin may have dropped the entry as damaged, so only the bucket shows that it is done.
+        // `write_result` checks that for a result.
+        let is_done = entry.kind == EntryKind::Blob
+            && peers.is_uploaded(&entry.instance, entry.digest).await?;
         Ok(is_done.then_some(UploadOutcome::Superseded))
     }
 

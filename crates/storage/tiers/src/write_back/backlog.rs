@@ -45,7 +45,7 @@ pub struct PendingWriteBacks {
     pub set_aside: usize,
     /// Entries uploaded since startup.
     pub written: u64,
-    /// Entries given up since startup, because they were damaged or incomplete.
+    /// Entries given up since startup, because they were damaged.
     pub dropped: u64,
 }
 

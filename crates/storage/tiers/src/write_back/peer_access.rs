@@ -164,9 +164,10 @@ impl PendingEntries {
         self.queue.changed.notify_one();
     }
 
-    /// Replicates all that is still pending, including replicas, to a node that stays. For a node
+    /// Replicates all that is still pending, including replicas, to two nodes that stay. For a node
     /// that stops, whose disk may go with it.
     pub async fn hand_over(&self) {
+        self.prepare_stop();
         if self.queue.replica_availability() != ReplicaAvailability::Possible {
             return;
         }

@@ -81,7 +81,7 @@ impl WriteBackSettings {
 pub(crate) struct UploadTarget {
     pub(crate) instance: InstanceName,
     pub(crate) cas: Arc<dyn Cas>,
-    /// Stores and serves only results whose blobs are in the backing store.
+    /// Does not check that a result's blobs exist. Each read of a client does.
     pub(crate) results: Arc<dyn ActionCache>,
     /// Reads the local cache first, so it also finds pending blobs.
     pub(crate) trees: Arc<Trees>,
@@ -338,7 +338,7 @@ impl WriteBackQueue {
             Ok(needed) => needed,
             Err(TreeError::Storage(Error::Missing(digest))) => vec![digest],
             Err(TreeError::Storage(error)) => return Err(error),
-            // The target rejects such a result.
+            // No client is served such a result.
             Err(TreeError::Invalid { .. }) => Vec::new(),
         };
         let state = self.state();
@@ -365,7 +365,7 @@ impl WriteBackQueue {
         local: &dyn Cas,
     ) -> Replica {
         let Some(peers) = self.peers_unless_alone() else { return Replica::NotNeeded };
-        peers.replicate_blob(instance, digest, local).await
+        peers.replicate_blob(instance, digest, local, self.wanted_replicas()).await
     }
 
     /// Replicates a result, unless this node is alone.
@@ -376,7 +376,12 @@ impl WriteBackQueue {
         result: &ActionResult,
     ) -> Replica {
         let Some(peers) = self.peers_unless_alone() else { return Replica::NotNeeded };
-        peers.replicate_result(instance, action, result).await
+        peers.replicate_result(instance, action, result, self.wanted_replicas()).await
+    }
+
+    /// An entry must be on two nodes that stay.
+    fn wanted_replicas(&self) -> usize {
+        if self.state().backlog.is_stopping() { 2 } else { 1 }
     }
 
     fn peers_unless_alone(&self) -> Option<Arc<dyn ReplicaPeers>> {
@@ -394,12 +399,6 @@ impl WriteBackQueue {
         if let Some(peers) = self.peers() {
             peers.announce(instance, kind, digest, replica).await;
         }
-    }
-
-    /// Whether the peer that was sent a replica `elapsed` ago may have polled this node already. If
-    /// the entry was not queued here at that moment, the peer has discarded its replica.
-    pub(super) fn may_have_been_polled(&self, elapsed: Duration) -> bool {
-        elapsed >= self.settings.replica_poll_interval / 2
     }
 
     /// Begins the drain: new writes go straight to the backing store, and every deferred entry gets

@@ -4,16 +4,11 @@
 //! The node that accepts a write, its origin, sends a replica to one peer before it queues the
 //! entry itself. An entry that is reported as present is therefore on two nodes. Last, the origin
 //! announces both to the cluster. The peer queues and serves the replica, but leaves the upload to
-//! the origin, which it polls:
+//! the origin, which it polls. Once the origin is done with the entry, does not answer or has
+//! restarted, the peer uploads the replica, unless the bucket has it or a newer result.
 //!
-//! | the origin | a blob's replica | a result's replica |
-//! |---|---|---|
-//! | still has the entry | stays | stays |
-//! | is done with it | is uploaded if the bucket lacks it | is discarded |
-//! | does not answer, or has restarted | the same | is uploaded, unless the bucket has a newer result |
-//!
-//! A stopping peer does not poll, and acts as in the last row. It replicates what it cannot upload
-//! in time, and so becomes the origin of that.
+//! A stopping peer does not wait for the origin. It replicates what it cannot upload in time to two
+//! nodes, and so becomes the origin of that.
 
 use std::sync::Arc;
 
@@ -27,23 +22,25 @@ pub trait ReplicaPeers: Send + Sync + 'static {
     /// Whether a new entry needs a replica, and whether one can be made. Calls no other node.
     fn availability(&self) -> ReplicaAvailability;
 
-    /// Replicates a blob from `local`.
+    /// Replicates a blob from `local` to as many as `wanted` nodes.
     async fn replicate_blob(
         &self,
         instance: &InstanceName,
         digest: Digest,
         local: &dyn Cas,
+        wanted: usize,
     ) -> Replica;
 
-    /// Replicates a result.
+    /// Replicates a result to as many as `wanted` nodes.
     async fn replicate_result(
         &self,
         instance: &InstanceName,
         action: Digest,
         result: &ActionResult,
+        wanted: usize,
     ) -> Replica;
 
-    /// Tells the other nodes that an entry is pending here, and on the node of its `replica`.
+    /// Tells the other nodes that an entry is pending here, and on the nodes of its `replica`.
     async fn announce(
         &self,
         instance: &InstanceName,
@@ -52,8 +49,8 @@ pub trait ReplicaPeers: Send + Sync + 'static {
         replica: Replica,
     );
 
-    /// Queries the state of a replica's original on its origin.
-    async fn origin_state(&self, origin: &ReplicaOrigin, copy: &QueueEntry) -> OriginState;
+    /// Whether the origin of a replica answers that it will upload the entry, or a newer result.
+    async fn is_left_to(&self, origin: &ReplicaOrigin, copy: &QueueEntry) -> bool;
 
     /// Whether the bucket has a blob. Pending entries do not count.
     ///
@@ -76,8 +73,8 @@ pub enum ReplicaAvailability {
 /// The outcome of replicating an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Replica {
-    /// The node of this name has it.
-    On(Arc<str>),
+    /// The nodes of these names have it. There is at least one.
+    On(Vec<Arc<str>>),
     /// This node is alone, or the blob is safe already.
     NotNeeded,
     /// No node has taken it, so the entry must be written through.
@@ -91,15 +88,4 @@ pub struct ReplicaOrigin {
     pub name: Arc<str>,
     /// Distinguishes the starts of the node. A later process may have started with an empty disk.
     pub generation: u64,
-}
-
-/// The state of an entry on its origin.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OriginState {
-    /// The origin will upload the entry, or a newer result of the action.
-    Pending,
-    /// The origin has uploaded or dropped the entry.
-    Finished,
-    /// The origin does not answer, has left, or has restarted.
-    Unknown,
 }

@@ -5,7 +5,6 @@ use std::{fmt, io, sync::Arc};
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
 use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Result};
-use tokio::time::Instant;
 
 use super::{
     pending_since::PendingAge,
@@ -66,17 +65,11 @@ impl ActionCache for QueuedResults {
         if !queue.takes_results() && !self.would_overtake(action, &result).await? {
             return inner.put(action, result).await;
         }
-        let began = Instant::now();
-        let mut replica = queue.replicate_result(instance, action, &result).await;
+        let replica = queue.replicate_result(instance, action, &result).await;
         if replica == Replica::Refused && !self.would_overtake(action, &result).await? {
             return inner.put(action, result).await;
         }
         queue.add_result(instance, action, &result, /* origin */ None).await?;
-        // The peer discards its replica if it polls this node before the entry is queued. If that
-        // may have happened, send the replica again.
-        if replica != Replica::Refused && queue.may_have_been_polled(began.elapsed()) {
-            replica = queue.replicate_result(instance, action, &result).await;
-        }
         if replica != Replica::Refused {
             queue.announce(instance, EntryKind::Result, action, replica).await;
             return Ok(());

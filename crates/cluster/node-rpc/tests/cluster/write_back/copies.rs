@@ -121,6 +121,7 @@ async fn holder_that_stops_hands_over_the_last_copy() {
     write(a, &output).await;
     write_result(a, output.0, result_of(output.0, 1)).await;
     lose_a(&rig);
+    b.faulty.set(Faults { full: true, ..Faults::default() });
     b.tiers.pending_entries().unwrap().hand_over().await;
     assert_eq!(pending(c), (1, 1));
     rig.kill("b");
@@ -128,6 +129,20 @@ async fn holder_that_stops_hands_over_the_last_copy() {
     until(|| pending(c) == (0, 0)).await;
     assert!(is_stored(&rig, output.0).await);
     assert_eq!(stored_exit_code(&rig, output.0).await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_that_stops_leaves_two_copies() {
+    let rig = cluster([(); 3].map(|()| flushing_every(NEVER))).await;
+    let [a, b, c] = NAMES.map(|name| rig.node(name));
+    a.faulty.set(Faults { full: true, ..Faults::default() });
+    let output = blob(100);
+    write(a, &output).await;
+    write_result(a, output.0, result_of(output.0, 1)).await;
+    assert_eq!(pending(c), (0, 0));
+    a.tiers.pending_entries().unwrap().hand_over().await;
+    // The second copy of the result replaces the first in the background.
+    until(|| [b, c].map(pending) == [(1, 1); 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -11,12 +11,12 @@ use crate::rig::{Rig, blob, scaled_timeouts};
 
 const LARGE_BYTES: usize = 300_000;
 
-/// "a" and "b" share a zone, and "c" has another. None uploads of its own accord.
-async fn two_zones(bounds: PeerTimeouts) -> Rig {
+/// Each node has its own zone, and "b" holds the replicas of "a". None uploads of its own accord.
+async fn three_zones(bounds: PeerTimeouts) -> Rig {
     let never = Duration::from_hours(1_000_000);
     let settings = WriteBackSettings { flush_every: never, ..WriteBackSettings::default() };
     let mut rig = Rig::with(&[], bounds).await;
-    for (name, zone) in [("a", "east"), ("b", "east"), ("c", "west")] {
+    for (name, zone) in [("a", "east"), ("b", "north"), ("c", "west")] {
         rig.add_with(name, settings.clone()).await;
         rig.nodes.last_mut().unwrap().member.properties.zone = zone.into();
     }
@@ -39,7 +39,7 @@ async fn bytes_across_zones(rig: &Rig, len: usize) -> u64 {
 
 #[tokio::test]
 async fn only_small_pending_blobs_cross_zones() {
-    let rig = two_zones(scaled_timeouts(20)).await;
+    let rig = three_zones(scaled_timeouts(20)).await;
     assert_eq!(bytes_across_zones(&rig, 1000).await, 1000);
     assert_eq!(bytes_across_zones(&rig, LARGE_BYTES).await, 0);
 }
@@ -47,7 +47,7 @@ async fn only_small_pending_blobs_cross_zones() {
 #[tokio::test]
 async fn a_large_one_crosses_while_the_bucket_refuses_it() {
     let through_bucket = Duration::from_millis(100);
-    let rig = two_zones(PeerTimeouts { through_bucket, ..scaled_timeouts(20) }).await;
+    let rig = three_zones(PeerTimeouts { through_bucket, ..scaled_timeouts(20) }).await;
     rig.node("a").faulty.set(Faults { full: true, ..Faults::default() });
     assert_eq!(bytes_across_zones(&rig, LARGE_BYTES).await, LARGE_BYTES as u64);
 }

@@ -175,7 +175,7 @@ async fn a_missing_blob_costs_no_request_for_each_member() {
     }
     nodes.iter().for_each(|node| cluster.join(node));
     nodes[1].put_all(&blobs(1, 10)).await;
-    nodes[0].bucket.catch_up().await.unwrap();
+    nodes[0].bucket.catch_up(&Default::default(), &[]).await.unwrap();
     let (requests, _) =
         nodes[0].cost(async { nodes[0].read(&Blob::random(10)).await.unwrap_err() }).await;
     assert!(requests.requests() <= 2, "its own read of `changed`, and the lease: {requests:?}");

@@ -38,9 +38,9 @@ async fn a_lost_announcement_costs_a_lookup_but_no_read() {
     let cluster = Arc::<Cluster>::default();
     let [writer, reader] = [world.start(settings()).await, world.start(settings()).await];
     [&writer, &reader].into_iter().for_each(|node| cluster.join(node));
-    reader.bucket.catch_up().await.unwrap();
+    reader.bucket.catch_up(&Default::default(), &[]).await.unwrap();
     sleep(MINUTE).await;
-    reader.bucket.catch_up().await.unwrap();
+    reader.bucket.catch_up(&Default::default(), &[]).await.unwrap();
     cluster.lose_one_in.store(1, Relaxed);
     let all = blobs(3, 10);
     writer.put_all(&all[..1]).await;

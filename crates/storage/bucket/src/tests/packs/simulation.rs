@@ -136,7 +136,11 @@ impl Simulation {
 
     /// Makes up for lost announcements. Without them, a lookup must be fresh by itself.
     async fn catch_up(&self, node: &Node) -> Result<(), Error> {
-        if self.loses_announcements() { node.bucket.catch_up().await } else { Ok(()) }
+        if self.loses_announcements() {
+            node.bucket.catch_up(&Default::default(), &[]).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn replace_crashed(&mut self) {
