@@ -22,7 +22,7 @@ struct Flags {
     /// Breaks one part in each seed. 200 seeds in a row cover the matrix of outages.
     #[arg(long)]
     outages: bool,
-    /// Checks write-back through losses, joins, partitions and mixed releases.
+    /// Checks write-back through losses, crashes, drains, joins, freezes and partitions.
     #[arg(long, conflicts_with = "outages")]
     write_back: bool,
     /// Adds CI jobs that make calls of `run`.

@@ -69,6 +69,11 @@ impl Job {
 
     /// Stores the outputs, and then the result.
     pub(crate) async fn store_result(&self, stores: &Stores) -> Result<(), Error> {
+        stores.action_cache.put(self.digest(), self.store_outputs(stores).await?).await
+    }
+
+    /// Returns the result that names them.
+    pub(crate) async fn store_outputs(&self, stores: &Stores) -> Result<ActionResult, Error> {
         let mut result = ActionResult::default();
         for (digest, bytes) in self.output_blobs() {
             stores.cas.put(digest, bytes.into()).await?;
@@ -76,7 +81,7 @@ impl Job {
             let digest = Some(digest.to_proto());
             result.output_files.push(OutputFile { path, digest, ..OutputFile::default() });
         }
-        stores.action_cache.put(self.digest(), result).await
+        Ok(result)
     }
 
     /// The output digests, or `None` if `outcome` belongs to another job.

@@ -86,6 +86,8 @@ pub struct Verdict {
 pub enum Sabotage {
     /// Nodes with write-back do not let their peers find what is not uploaded yet.
     HidePendingWriteBacks,
+    /// A node that has started or was paused answers lookups before it has met the others.
+    ServeBeforeMeeting,
     /// A node stays in service as long as it answers.
     NeverStepAside,
 }

@@ -11,12 +11,15 @@ use axum::Router;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_store::Stores;
 use bbb_sync::lock;
+use bbb_tiers::PendingEntries;
 use tokio::sync::watch;
 
 /// The stores, and how far the node has joined the cluster cache.
 pub(crate) struct NodeStorage {
     /// What clients and the worker use.
     pub(crate) stores: Stores,
+    /// The write-back queue, if the node has one.
+    pub(crate) pending: Option<PendingEntries>,
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
     /// The services for peers. Set once the node has written the object by which they check that
     /// they share its bucket.

@@ -81,11 +81,11 @@ impl Plan {
         }
     }
 
-    /// The cluster of `write_back.rs`. Ten nodes use a relay.
+    /// The cluster of `write_back.rs`. More than eight nodes use a relay.
     pub(crate) fn of_write_back(world: &World) -> Self {
         let variant = world.seed() as usize;
         Self {
-            nodes: if variant % 16 == 14 { 30 } else { [3, 4, 3, 10, 5][variant % 16 % 5] },
+            nodes: if variant % 16 == 14 { 30 } else { [3, 12, 4, 10, 5][variant % 16 % 5] },
             write_back_one_in: [1, 1, 2][variant % 16 % 3],
             ..Self::generate(world)
         }

@@ -1,25 +1,27 @@
-//! Checks the promises of write-back while entries stay pending for long. Machines are lost, join,
-//! freeze and are cut off.
+//! Checks the promises of write-back while entries stay pending for long. Machines are lost, crash
+//! together, drain, join, freeze and are cut off. Some results replace earlier ones, as the
+//! tombstone of a removal does.
 //!
-//! - Every node serves every acknowledged blob and result: at once if it has not been away, and
-//!   otherwise soon after it has met the others.
-//! - The loss of one machine with its disk loses nothing.
-//! - A lookup makes no more calls in a large cluster than in a small one, and does not wait
-//!   for a frozen member.
+//! - Every node serves every acknowledged blob, and the latest result: at once, unless it was cut
+//!   off or has no write-back, and then soon after it has met the others.
+//! - Nothing is lost with one machine and its disk, even after a drain, or in a crash of all.
+//! - A lookup makes no more calls in a large cluster than in a small one, and does not wait for a
+//!   frozen member.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use bbb_store::{CasExt as _, Error, Stores};
+use bbb_store::{CasExt as _, Error, Stores, write_time};
 use futures::future::join_all;
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
 };
 
-use crate::{job::Job, net::Host, node::Cluster, world::note};
+use crate::{job::Job, mode::Mode, net::Host, node::Cluster, world::note};
 
 /// A seed with this bit runs these checks instead of builds.
 pub const WRITE_BACK: u64 = 1 << 60;
@@ -37,27 +39,43 @@ const MAX_CALLS_FOR_A_HIT: u64 = 4;
 
 const JOBS_AT_ONCE: u64 = 4;
 
+const FAULT_KINDS: usize = 5;
+
 struct Trial<'a> {
     cluster: &'a Arc<Cluster>,
     hosts: Vec<Host>,
     last_job: u64,
     acknowledged: Vec<Job>,
+    /// The version of each job's latest acknowledged result. It is the result's exit code.
+    versions: BTreeMap<u64, i32>,
+    last_version: i32,
 }
 
 pub(crate) async fn run(cluster: &Arc<Cluster>) {
     let hosts = (0..cluster.machines.len()).collect();
-    let mut trial = Trial { cluster, hosts, last_job: 0, acknowledged: Vec::new() };
+    let mut trial = Trial {
+        cluster,
+        hosts,
+        last_job: 0,
+        acknowledged: Vec::new(),
+        versions: BTreeMap::new(),
+        last_version: 0,
+    };
     let jobs = trial.write(&trial.hosts.clone()).await;
     trial.check_after_meeting(&jobs).await;
     // Each round takes a minute, and all nodes call each other every few seconds.
-    for _ in 0..20 / cluster.machines.len() {
+    let rounds = if cluster.machines.len() > 12 { 1 } else { FAULT_KINDS };
+    for kind in (cluster.world.below(FAULT_KINDS)..).take(rounds) {
         let host = cluster.world.below(cluster.machines.len());
-        match cluster.world.below(3) {
+        match kind % FAULT_KINDS {
             0 => trial.replace_machine(host).await,
             1 => trial.freeze(host).await,
+            2 => trial.crash_all(host).await,
+            3 => trial.drain(host).await,
             _ => trial.split().await,
         }
     }
+    trial.until_uploaded().await;
     trial.check(&trial.hosts, &trial.acknowledged).await;
     trial.count_calls().await;
 }
@@ -77,6 +95,7 @@ impl Trial<'_> {
         sleep(cluster.world.millis(0, 8000)).await;
         self.check(&others, &jobs).await;
         cluster.start(host);
+        self.check_at_once(host, &jobs).await;
         for _ in 0..4 {
             jobs.extend(self.write(&all).await);
             sleep(cluster.world.millis(0, 500)).await;
@@ -102,6 +121,45 @@ impl Trial<'_> {
         jobs.extend(self.write(&others).await);
         self.check(&others, &jobs).await;
         node.process.resume();
+        self.check_at_once(host, &jobs).await;
+        self.check_after_meeting(&jobs).await;
+    }
+
+    /// The node `first` uploads its queue before the others start.
+    async fn crash_all(&mut self, first: Host) {
+        let (cluster, all) = (self.cluster, self.hosts.clone());
+        let mut jobs = self.write(&all).await;
+        jobs.extend(self.write_through(&all, &[first]).await);
+        all.iter().for_each(|host| cluster.kill(*host));
+        cluster.start(first);
+        sleep(FLUSH_EVERY * 2).await;
+        for host in self.all_but(first) {
+            cluster.start(host);
+            sleep(cluster.world.millis(0, 3000)).await;
+        }
+        self.check_after_meeting(&jobs).await;
+    }
+
+    /// A node that cannot upload drains and is removed. Then a machine with its entries is lost.
+    async fn drain(&mut self, host: Host) {
+        let (cluster, others) = (self.cluster, self.all_but(host));
+        self.until_uploaded().await;
+        let jobs = self.write(&[host]).await;
+        let is_holder = |other: &&Host| cluster.machines[**other].disk.pending_write_backs() > 0;
+        let Some(&holder) = others.iter().find(is_holder) else { return };
+        let pending = cluster.machines[host].node().and_then(|node| node.storage.pending.clone());
+        let writers = cluster.machines.iter().filter(|machine| machine.has_write_back).count();
+        let Some(pending) = pending.filter(|_| writers > 2) else { return };
+        note!(cluster.world, "node {host} drains");
+        cluster.object_server.set_mode(host, Some(Mode::Fails));
+        self.on(host, |_| async move { pending.hand_over().await }).await;
+        for lost in [host, holder] {
+            cluster.kill(lost);
+            cluster.machines[lost].disk.wipe();
+        }
+        cluster.object_server.heal();
+        cluster.start(host);
+        cluster.start(holder);
         self.check_after_meeting(&jobs).await;
     }
 
@@ -133,23 +191,46 @@ impl Trial<'_> {
         }
     }
 
-    /// Stores the results of new jobs through some of `hosts`, and returns those that were
-    /// acknowledged.
+    /// Stores the results of new jobs through some of `hosts`, and replaces an earlier one. Returns
+    /// the jobs whose results were acknowledged.
     async fn write(&mut self, hosts: &[Host]) -> Vec<Job> {
-        let jobs: Vec<Job> = (0..JOBS_AT_ONCE).map(|_| self.next_job()).collect();
+        self.write_through(hosts, hosts).await
+    }
+
+    async fn write_through(&mut self, for_outputs: &[Host], for_results: &[Host]) -> Vec<Job> {
+        let world = &self.cluster.world;
+        let mut jobs: Vec<Job> = (0..JOBS_AT_ONCE).map(|_| self.next_job()).collect();
+        jobs.extend(self.acknowledged.get(world.below(self.acknowledged.len().max(1))).cloned());
+        self.last_version += 1;
+        let version = self.last_version;
         let write = async |job: Job| {
-            let (host, stored) = (hosts[self.cluster.world.below(hosts.len())], job.clone());
-            self.on(host, |stores| async move { stored.store_result(&stores).await })
-                .await?
-                .ok()?;
-            note!(self.cluster.world, "node {host} acknowledges job {}", job.number);
+            let [one, host] = [for_outputs, for_results].map(|it| it[world.below(it.len())]);
+            let (stored, action) = (job.clone(), job.digest());
+            let outputs = self.on(one, |stores| async move { stored.store_outputs(&stores).await });
+            let mut result = outputs.await?.ok()?;
+            result.exit_code = version;
+            write_time::set(&mut result, world.wall());
+            let put = |stores: Stores| async move { stores.action_cache.put(action, result).await };
+            self.on(host, put).await?.ok()?;
+            note!(world, "node {host} acknowledges version {version} of job {}", job.number);
             Some(job)
         };
         let jobs: Vec<Job> =
             join_all(jobs.into_iter().map(write)).await.into_iter().flatten().collect();
         self.cluster.judge.count(|tally| tally.decided += jobs.len() as u64);
-        self.acknowledged.extend_from_slice(&jobs);
+        for job in &jobs {
+            if self.versions.insert(job.number, version).is_none() {
+                self.acknowledged.push(job.clone());
+            }
+        }
         jobs
+    }
+
+    /// For a node that has just started or resumed.
+    async fn check_at_once(&self, host: Host, jobs: &[Job]) {
+        if self.cluster.machines[host].has_write_back {
+            self.check(&[host], jobs).await;
+        }
     }
 
     async fn check_after_meeting(&mut self, jobs: &[Job]) {
@@ -170,7 +251,7 @@ impl Trial<'_> {
         let check = async |host: Host, job: &Job| {
             if self.look_up(host, job).await != Some(true) {
                 world.report_violation(format!(
-                    "node {host} misses the result of job {}",
+                    "node {host} misses the latest result of job {}",
                     job.number
                 ));
             }
@@ -195,12 +276,15 @@ impl Trial<'_> {
         join_all(hosts.iter().flat_map(|host| jobs.iter().map(|job| check(*host, job)))).await;
     }
 
-    /// Whether the node has a job's result. That includes looking up its outputs.
+    /// Whether the node has a job's latest result. That includes looking up its outputs.
     async fn look_up(&self, host: Host, job: &Job) -> Option<bool> {
         let (action, output) = (job.digest(), job.output_blobs()[0].0);
+        let version = self.versions.get(&job.number).copied().unwrap_or_default();
         let look_up = |stores: Stores| async move {
             let has_output = stores.cas.find_missing(&[output]).await.ok()?.is_empty();
-            Some(stores.action_cache.get(action).await.ok()?.is_some() && has_output)
+            let result = stores.action_cache.get(action).await.ok()?;
+            // A later write may have been stored without an acknowledgement.
+            Some(result.is_some_and(|result| result.exit_code >= version) && has_output)
         };
         self.on(host, look_up).await?
     }

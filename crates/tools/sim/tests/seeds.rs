@@ -104,10 +104,16 @@ fn a_worker_that_refuses_every_task_costs_no_attempt() {
 
 #[test]
 fn write_back_keeps_its_promises() {
-    // The first three have one release, mixed releases, and nodes without write-back.
+    // The first three have 3 nodes, 12 nodes, and nodes without write-back.
     for seed in (0..short_or_long(3, 16)).chain(fresh_seeds()) {
         assert!(passes(seed | WRITE_BACK).tally.decided >= 8, "seed {seed} writes nothing");
     }
+}
+
+#[test]
+fn finds_nodes_that_serve_before_they_have_met_the_others() {
+    let violations = run_with(WRITE_BACK, None, Some(Sabotage::ServeBeforeMeeting)).violations;
+    assert!(violations.iter().any(|it| it.contains("misses the latest")), "{violations:?}");
 }
 
 /// The fault that ADR 48 removes: other nodes miss a blob that one node has acknowledged and not

@@ -90,6 +90,12 @@ impl NodeStorage {
         {
             peers.share_pending(pending, tasks);
         }
+        if cluster.world.seed() & write_back::WRITE_BACK != 0
+            && machine.has_write_back
+            && cluster.sabotage != Some(Sabotage::ServeBeforeMeeting)
+        {
+            meet_before_serving(&peers, tasks);
+        }
         let instance = InstanceName::default();
         let results = peers.with_pending_results(&instance, tiers.action_cache(&instance));
         let mut stores =
@@ -98,6 +104,7 @@ impl NodeStorage {
         stores.action_cache = Arc::new(Complete::new(action_cache, cas, trees));
         let storage = Arc::new(Self {
             stores,
+            pending: tiers.pending_entries(),
             view,
             services: OnceLock::new(),
             introduced: Mutex::default(),
@@ -187,6 +194,15 @@ impl CacheParts {
             .with_service(NodeService::new(disk, peers, Arc::clone(introductions)))
             .with_services_under("/near", disk_only)
     }
+}
+
+fn meet_before_serving(peers: &Arc<PeerTier>, tasks: &TaskGroup) {
+    peers.hold_lookups();
+    let peers = Arc::clone(peers);
+    tasks.spawn("meetings", async move {
+        peers.meet_others(/* has_list */ false).await;
+        peers.meet_after_pauses().await;
+    });
 }
 
 fn write_back_queue(cluster: &Cluster, machine: &Machine) -> Option<Arc<WriteBackQueue>> {
