@@ -2,7 +2,7 @@
 
 import time
 import uuid
-from collections.abc import Awaitable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -108,6 +108,11 @@ class Client:
             if error.code() != grpc.StatusCode.NOT_FOUND:
                 raise
             return None
+
+    async def store_result(self, action: Action, outputs: Mapping[str, Digest]) -> None:
+        files = [{"path": path, "digest": digest.message()} for path, digest in outputs.items()]
+        request = reapi.UpdateActionResultRequest(action_digest=action.digest.message(), action_result={"output_files": files})
+        await self._cache.UpdateActionResult(request, **self._options(action))
 
     async def execute(self, action: Action) -> Result:
         response = await self.response_to(action)

@@ -4,6 +4,7 @@ It is a process of its own, so that a busy client does not add to the delays. Th
 
     /_latency?read_s=0.03&write_s=0.06&stalled_share=0.01   sets the delays
     /_refuse?NODE=1                                         answers 500 to the node with this name from now on
+    /_packs?status=N                                        answers each write of a pack with 503, 400 (full) or 200
     /_clock?advance_s=N                                     moves the clock of Date and Last-Modified ahead
     /_log?since=TIME                                        the answered requests that began at this Unix time or later
     /_stored                                                the bytes of all objects
@@ -25,6 +26,7 @@ from .traffic import Request
 
 BYTES_PER_SECOND = 90e6  # Of one connection.
 STALL_S = 0.5
+PACK_ERRORS = {400: "XMinioAdminBucketQuotaExceeded", 503: "SlowDown"}
 MAX_PENDING_CONNECTIONS = 2048
 READ_BUFFER_BYTES = 1 << 20
 # Timers are too coarse for shorter transfers.
@@ -46,6 +48,7 @@ class Server:
         self._latency = Latency()
         self._log: list[Request] = []
         self._refused: set[str] = set()
+        self._pack_status = 200
         self._random = random.Random(1)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -69,7 +72,12 @@ class Server:
                 delay_s = STALL_S
             await asyncio.sleep(began + delay_s + len(request.body) / BYTES_PER_SECOND - time.time())
         node = request.headers.get("authorization", "").partition("Credential=")[2].partition("/")[0]
-        response = error(500, "InternalError") if node in self._refused else self._objects.answer(request)
+        if node in self._refused:
+            response = error(500, "InternalError")
+        elif self._pack_status in PACK_ERRORS and request.kind == "PUT" and "/v2/packs/" in request.key:
+            response = error(self._pack_status, PACK_ERRORS[self._pack_status])
+        else:
+            response = self._objects.answer(request)
         read_bytes = 0 if request.method == "HEAD" else len(response.body)
         if delay_s and read_bytes / BYTES_PER_SECOND > MIN_TRANSFER_S:
             await asyncio.sleep(read_bytes / BYTES_PER_SECOND)
@@ -85,6 +93,8 @@ class Server:
                 self._latency = Latency(**arguments)
             case "/_refuse":
                 self._refused.update(arguments)
+            case "/_packs":
+                self._pack_status = int(arguments["status"])
             case "/_clock":
                 self._objects.clock_offset_s += arguments["advance_s"]
             case "/_log":

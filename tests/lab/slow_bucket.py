@@ -45,6 +45,13 @@ class SlowBucket:
     async def refuse(self, node: str) -> None:
         await loopback.request(self.port, f"/_refuse?{node}=1")
 
+    @asynccontextmanager
+    async def refusing_packs(self, is_full: bool = False) -> AsyncIterator[None]:
+        """Keeps the writes of --write_back pending."""
+        await loopback.request(self.port, f"/_packs?status={400 if is_full else 503}")
+        yield
+        await loopback.request(self.port, "/_packs?status=200")
+
     async def advance_clock(self, seconds: float) -> None:
         """Nodes take the time from the bucket. Call this while none runs, or they see their clocks disagree."""
         await loopback.request(self.port, f"/_clock?advance_s={seconds}")

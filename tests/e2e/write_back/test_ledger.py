@@ -1,0 +1,67 @@
+"""One fault follows the other, while writers store, replace and remove results through random nodes."""
+
+# mypy: allow-untyped-decorators
+
+import asyncio
+import random
+
+import pytest
+
+from lab.cluster import agree
+from lab.settings import IS_LONG
+
+from .site import Site
+
+# The entries that a node is asked for at the moment at which it returns.
+LATEST = 16
+
+
+async def freeze(site: Site) -> None:
+    node = site.take_out(random.choice(site.serving))
+    with node.paused():
+        await site.until_changed()
+        if IS_LONG:
+            await agree(site.serving)
+            await site.until_changed()
+        verifying = asyncio.create_task(site.verify([node], LATEST))
+    await verifying
+    site.serving.append(node)
+
+
+async def join(site: Site) -> None:
+    await site.start(node := site.new_node())
+    site.serving.append(node)
+    await site.verify([node], LATEST)
+
+
+async def drain(site: Site) -> None:
+    node = site.take_out(random.choice(site.serving))
+    await node.stop()
+    node.lose()
+
+
+async def lose_one(site: Site) -> None:
+    site.take_out(random.choice(site.serving)).lose()
+
+
+async def crash_all(site: Site) -> None:
+    nodes, site.serving = site.serving, []
+    for node in nodes:
+        node.kill()
+    await asyncio.gather(*map(site.start, nodes))
+    await agree(nodes)
+    site.serving = nodes
+
+
+@pytest.mark.parametrize("members", [3, pytest.param(12, marks=pytest.mark.release)])
+async def test_nothing_is_lost_missed_or_outdated(site: Site, members: int) -> None:
+    await site.add(members)
+    async with site.writing():
+        for fault in freeze, join, drain, crash_all, lose_one:
+            print(fault.__name__)
+            await site.until_changed()
+            await fault(site)
+            await agree(site.serving)
+    await site.verify()
+    await site.until_uploaded()
+    await site.verify()
