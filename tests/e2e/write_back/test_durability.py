@@ -86,7 +86,8 @@ async def test_loss_of_one_machine(site: Site, drains_first: bool) -> None:
 
 
 async def test_loss_of_a_zone_and_of_all_preemptible_machines(site: Site) -> None:
-    lost = [*await site.add(2, "--zone=a", "--preemptible"), *await site.add(2, "--zone=a"), *await site.add(1, "--zone=b", "--preemptible")]
+    lost = [*await site.add(2, "--zone=a", "--preemptible"), *await site.add(2, "--zone=a")]
+    lost += await site.add(1, "--zone=b", "--preemptible")
     await site.add(1, "--zone=b")
     async with site.bucket.refusing_packs():
         for node in lost[:-1]:

@@ -3,12 +3,14 @@
 # mypy: allow-untyped-decorators
 
 import asyncio
+import os
 import random
+from pathlib import Path
 
 import pytest
 
 from lab.cluster import agree
-from lab.settings import IS_LONG
+from lab.settings import BINARY, IS_LONG
 
 from .site import Site
 
@@ -64,4 +66,20 @@ async def test_nothing_is_lost_missed_or_outdated(site: Site, members: int) -> N
             await agree(site.serving)
     await site.verify()
     await site.until_uploaded()
+    await site.verify()
+
+
+@pytest.mark.upgrade
+async def test_nor_during_a_rolling_upgrade(site: Site) -> None:
+    """Nine members use a relay, which is the first by name. So each release relays for the other."""
+    site.cluster.binary = Path(os.environ["BBB_OLD_BINARY"])
+    first, *_, last = await site.add(9)
+    async with site.writing():
+        for node in last, first:
+            await site.take_out(node).stop()
+            node.binary = BINARY
+            await site.start(node)
+            site.serving.append(node)
+            await site.verify([node], LATEST)
+            await site.until_changed(30)
     await site.verify()
