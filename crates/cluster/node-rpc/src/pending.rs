@@ -10,8 +10,8 @@
 //! bucket second misses no acknowledged write.
 //!
 //! `announcer` batches the announcements, and `writer` the queries to one node. `lookup` chooses
-//! whom to ask. `replica_sender` and `replica_receiver` replicate an entry to a second writer, which
-//! `placement` chooses. `meeting` holds back a node that has started or was paused.
+//! whom to ask. `replica_sender` and `replica_receiver` replicate an entry to a second writer,
+//! which `placement` chooses. `meeting` holds back a node that has started or was paused.
 
 mod announcer;
 mod lookup;

@@ -26,6 +26,9 @@ impl PeerTier {
     ) -> Replica {
         // A node that is not met yet would not hear of the entry.
         self.writers.meeting.ended().await;
+        if self.availability() == ReplicaAvailability::Alone {
+            return Replica::NotNeeded;
+        }
         let view = self.current_view();
         let mut holders = Vec::new();
         for peer in self.writers.replica_targets(&view, wanted + MAX_SPARE_PEERS) {

@@ -151,8 +151,8 @@ impl WriteBackQueue {
         if !is_stopping && peers.is_left_to(&origin, entry).await {
             return Ok(Some(UploadOutcome::LeftToOrigin));
         }
-        // The origin may have dropped the entry as damaged, so only the bucket shows that it is done.
-        // `write_result` checks that for a result.
+        // The origin may have dropped the entry as damaged, so only the bucket shows that it is
+        // done. `write_result` checks that for a result.
         let is_done = entry.kind == EntryKind::Blob
             && peers.is_uploaded(&entry.instance, entry.digest).await?;
         Ok(is_done.then_some(UploadOutcome::Superseded))

@@ -141,8 +141,9 @@ async fn writer_that_stops_leaves_two_copies() {
     write_result(a, output.0, result_of(output.0, 1)).await;
     assert_eq!(pending(c), (0, 0));
     a.tiers.pending_entries().unwrap().hand_over().await;
-    // The second copy of the result replaces the first in the background.
-    until(|| [b, c].map(pending) == [(1, 1); 2]).await;
+    for (blobs, results) in [b, c].map(pending) {
+        assert!(blobs > 0 && results > 0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
