@@ -36,9 +36,9 @@ pub trait BackingStores: Send + Sync + 'static {
 #[dyn_async]
 pub trait BucketIndex: Send + Sync + fmt::Debug + 'static {
     /// Loads every write to the bucket that any node has acknowledged, and looks for the `missing`
-    /// blobs among the pending writes of all nodes. A lookup can miss a write whose announcement was
-    /// lost, which normally costs only an upload. Call this before failing a request for a missing
-    /// blob.
+    /// blobs among the pending writes of all nodes. A lookup can miss a write whose announcement
+    /// was lost, which normally costs only an upload. Call this before failing a request for a
+    /// missing blob.
     async fn catch_up(&self, instance: &InstanceName, missing: &[Digest]) -> Result<()>;
 
     /// The chunks of a blob, in order, if it is stored as chunks.
