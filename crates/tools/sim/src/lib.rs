@@ -22,7 +22,6 @@ mod client;
 mod clock;
 mod dialer;
 mod disk;
-mod earlier_release;
 mod executor;
 mod external;
 mod faults;
@@ -87,6 +86,8 @@ pub struct Verdict {
 pub enum Sabotage {
     /// Nodes with write-back do not let their peers find what is not uploaded yet.
     HidePendingWriteBacks,
+    /// A node that has started or was paused answers lookups before it has met the others.
+    ServeBeforeMeeting,
     /// A node stays in service as long as it answers.
     NeverStepAside,
 }
