@@ -53,15 +53,20 @@ def seed() -> int:
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, work: Path, bucket: Bucket, write_back: bool) -> Iterator[Cluster]:
     """A cluster without nodes."""
-    warnings = [mark.args[0] for mark in request.node.iter_markers("warns")]
-    folder = work / ("faulty" if warnings else "nodes")
+    folder = work / ("faulty" if request.node.get_closest_marker("warns") else "nodes")
     # With less memory, a node asks clients to retry when many large blobs arrive at once.
     cluster = Cluster(BINARY, folder, bucket, ["--memory=2GiB", f"--write_back={str(write_back).lower()}"])
     yield cluster
     cluster.kill_all()
+    check_logs(request, cluster)
+
+
+def check_logs(request: pytest.FixtureRequest, cluster: Cluster) -> None:
+    """No node has panicked, or logged a warning that the test's marks `warns` do not name."""
     logs = list(cluster.folder.glob("*/node.log"))
     assert [log for log in logs if b"panicked" in log.read_bytes()] == []
-    assert complaints.unexpected(logs, warnings) == [], "a node has complained of something that the mark `warns` does not name"
+    unexpected = complaints.unexpected(logs, [mark.args[0] for mark in request.node.iter_markers("warns")])
+    assert not unexpected, "\n".join(unexpected[:10])
 
 
 @pytest.fixture

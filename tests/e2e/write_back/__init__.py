@@ -2,4 +2,6 @@
 
 import pytest
 
-pytestmark = [pytest.mark.punctual, pytest.mark.warns]
+from lab.complaints import BUCKET_FAILS, NODE_IS_LOST
+
+pytestmark = [pytest.mark.punctual, pytest.mark.warns(NODE_IS_LOST), pytest.mark.warns(BUCKET_FAILS)]

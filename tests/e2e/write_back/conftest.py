@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.fixtures import check_logs
 from lab.init_files import admin_variables
 from lab.loopback import HOST
 from lab.processes import run
@@ -16,7 +17,7 @@ from .site import Site
 
 
 @pytest.fixture
-async def site(work: Path, seed: int) -> AsyncIterator[Site]:
+async def site(request: pytest.FixtureRequest, work: Path, seed: int) -> AsyncIterator[Site]:
     """No node runs yet."""
     async with slow_bucket() as bucket:
         await bucket.set_latency(AMAZON)
@@ -26,4 +27,4 @@ async def site(work: Path, seed: int) -> AsyncIterator[Site]:
         yield Site(cluster, admin_variables(work / "init")["BBB_TOKEN"])
         cluster.kill_all()
         await cluster.close()
-        assert [node for node in cluster.nodes if "panicked" in node.log()] == []
+        check_logs(request, cluster)

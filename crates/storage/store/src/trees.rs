@@ -122,12 +122,12 @@ impl Trees {
         Self { index, ..self }
     }
 
-    /// The index of the bucket behind the CAS, if there is a bucket.
     /// The instance whose trees these are.
     pub const fn instance(&self) -> &InstanceName {
         &self.instance
     }
 
+    /// The index of the bucket behind the CAS, if there is a bucket.
     pub(crate) fn index(&self) -> Option<&dyn BucketIndex> {
         self.index.as_deref()
     }
