@@ -289,8 +289,7 @@ impl AccessStore {
                 AccessEntry::Distrust(writer) => {
                     let mut writer = writer.clone();
                     if writer.kind == WriterKind::Identity {
-                        // Earlier releases stored the name of a token as it was typed, perhaps
-                        // without `token:`.
+                        // A stored name of a token may lack `token:`.
                         writer.name = qualified_name(&writer.name);
                     }
                     distrusted.insert((writer.kind, writer.name.clone()), writer);

@@ -47,8 +47,7 @@ impl Removals {
         let mut marker = ActionResult::default();
         Provenance::default().attach(&mut marker);
         self.shared.put(Scoped::key(REMOVED_SCOPE, key), marker).await?;
-        // Earlier releases serve a tombstone like any result. Its exit code of 1 then makes Bazel
-        // run the action again.
+        // The exit code is part of the stored format, so that no reader takes this for a success.
         let mut tombstone = ActionResult { exit_code: 1, ..ActionResult::default() };
         Provenance { scope: REMOVED_SCOPE.to_owned(), ..Provenance::default() }
             .attach(&mut tombstone);

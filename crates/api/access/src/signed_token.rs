@@ -78,7 +78,7 @@ mod tests {
         )));
     }
 
-    /// Browsers and chat logs hold tokens of earlier releases.
+    /// Browsers and chat logs hold tokens across upgrades.
     #[test]
     fn the_format_of_tokens_never_changes() {
         let secret = blake3::derive_key("buildbuildbuild pages v1 tokens", b"value");

@@ -17,8 +17,6 @@ use crate::{
     entries::{AccessEntry, TokenKind, now},
 };
 
-/// Also the delay before the first cleanup, so that a rolling upgrade can end first: a node of
-/// release 0.2.0 would report these deletions as lost entries.
 const CLEANUP_INTERVAL: Duration = Duration::from_hours(1);
 
 /// How long entries outlast their expiry, so that clients are told that their token has expired.

@@ -40,8 +40,8 @@ impl AccessStore {
         Ok(())
     }
 
-    /// Deletes the revoked tokens that a backup has brought back. This release refuses them anyway,
-    /// but nodes of earlier releases would accept them.
+    /// Deletes the revoked tokens that a backup has brought back. They are refused anyway, but a
+    /// session holds a person's claims, and a token must not outlast the record of its revocation.
     pub(super) async fn delete_revived(&self, objects: &mut EntryList) -> Result<(), Error> {
         let tokens = objects.entries().keys().filter_map(|name| TokenHash::of_object(name));
         let revived =

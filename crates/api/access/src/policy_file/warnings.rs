@@ -1,8 +1,8 @@
 //! Lints a valid policy file for rules that are shadowed, can never match or grant too much. The
 //! node logs the warnings, and `doctor` prints them.
 //!
-//! These are warnings and not errors, because such a rule may be intended, and because files of
-//! earlier releases must keep loading.
+//! These are warnings and not errors, because such a rule may be intended, and because a new
+//! lint must not keep a file from loading.
 
 mod exposure;
 mod mistake;

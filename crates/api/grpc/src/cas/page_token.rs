@@ -27,9 +27,7 @@ impl PageToken {
         }
         let parse = || {
             let rest = text.strip_prefix(&root.hex().as_str()[..16])?.strip_prefix('-')?;
-            // Earlier releases issue tokens without a fingerprint. Such a token restarts the call
-            // at the root.
-            let (position, fingerprint) = rest.split_once('-').unwrap_or((rest, "0"));
+            let (position, fingerprint) = rest.split_once('-')?;
             let fingerprint = u64::from_str_radix(fingerprint, 16).ok()?;
             Some(Self { position: position.parse().ok()?, fingerprint })
         };

@@ -331,13 +331,6 @@ async fn a_page_token_skips_no_directory_after_an_eviction() {
             assert!(!is_leaf || rest == unsent, "nothing is repeated");
         }
     }
-    // Earlier releases issue tokens without the last part. Such a token restarts at the root.
-    let (of_earlier_release, _) = token.rsplit_once('-').unwrap();
-    store(&server.memory());
-    assert_eq!(
-        digests(&tree(&mut client(&server), root, 7, of_earlier_release).await.unwrap()),
-        all
-    );
 }
 
 async fn mapping(
