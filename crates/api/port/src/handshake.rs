@@ -29,6 +29,11 @@ use crate::{
     tls::ClientTls,
 };
 
+/// How much unsent data the kernel takes for a socket. It would take megabytes, behind which the
+/// pings of HTTP/2 would wait for too long on a slow link. Data in flight does not count.
+#[cfg(target_os = "linux")]
+const MAX_UNSENT_BYTES: u32 = 256 << 10;
+
 /// A fatal TLS alert that says that no protocol is agreed upon (RFC 8446, section 6:
 /// `handshake_failure`).
 const HANDSHAKE_FAILURE_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 40];
@@ -136,6 +141,11 @@ impl Routers {
         // Nagle's algorithm would delay small responses.
         stream.set_nodelay(true).map_err(HandshakeError::Broken)?;
         let (protocol, stream) = detect_protocol(stream).await.map_err(HandshakeError::Broken)?;
+        #[cfg(target_os = "linux")]
+        if !matches!(protocol, Protocol::Http1) {
+            let socket = socket2::SockRef::from(stream.inner());
+            let _only_an_aid = socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
+        }
         let version = match protocol {
             Protocol::Tls => return self.identify_tls(stream).await,
             Protocol::Http1 => HttpVersion::Http1,

@@ -2,6 +2,7 @@
 //!
 //! This uses h2 without hyper, which cannot resize the windows of an open connection.
 
+mod liveness;
 mod request_body;
 mod response;
 #[cfg(test)]
@@ -15,21 +16,20 @@ use std::{
         atomic::{AtomicU32, Ordering::Relaxed},
     },
     task::Poll,
-    time::Duration,
 };
 
 use axum::{body::Body, extract::Request};
 use bbb_sync::lock;
 use bytes::Bytes;
-use h2::{Ping, PingPong, server::Builder};
+use h2::server::Builder;
 use http::Response;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::yield_now,
-    time::{Instant, sleep_until, timeout},
 };
 
-use self::request_body::RequestBody;
+pub use self::response::ReadOnDemand;
+use self::{liveness::Watched, request_body::RequestBody};
 use crate::{
     application::CallType,
     connection::MAX_HEADER_BYTES,
@@ -44,8 +44,9 @@ const MAX_CONCURRENT_STREAMS: u32 = 1_024;
 /// The maximum frame size.
 const MAX_FRAME_BYTES: u32 = 256 << 10;
 
-/// The interval and the timeout of keep-alive pings.
-const KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// How much of a response h2 may buffer before it takes the next piece. The default of 400 KiB
+/// would be outside of all budgets if the pieces are small.
+const MAX_SEND_BUFFER_BYTES: usize = 32 << 10;
 
 /// How often the window may grow between the starts of two calls. nginx cuts a call during which it
 /// gets a thousand SETTINGS frames.
@@ -76,9 +77,9 @@ where
     F: Future<Output = Response<B>> + Send + 'static,
     B: http_body::Body<Data = Bytes, Error = axum::Error> + Unpin + Send + 'static,
 {
-    let mut h2 = builder(window.bytes()).handshake(io).await?;
-    let pings = h2.ping_pong();
     let inflow = Arc::clone(window.inflow());
+    let mut h2 = builder(window.bytes()).handshake(Watched::new(io, Arc::clone(&inflow))).await?;
+    let pings = h2.ping_pong();
     let connection = Connection { h2: Mutex::new(h2), inflow, growths: AtomicU32::new(0) };
     tokio::select! {
         // Only this first part reads and writes. The others see what it has just read, and yield
@@ -87,7 +88,7 @@ where
         ended = connection.accept_calls(answer) => ended,
         never = connection.follow(window) => match never {},
         never = connection.close_after(closing) => match never {},
-        () = connection.is_dead(pings) => Err(h2::Reason::CANCEL.into()),
+        () = liveness::is_dead(&connection.inflow, pings) => Err(h2::Reason::CANCEL.into()),
     }
 }
 
@@ -157,22 +158,6 @@ impl<I: AsyncRead + AsyncWrite + Unpin> Connection<I> {
         yield_now().await;
         pending().await
     }
-
-    /// Resolves when a silent client does not answer a ping.
-    async fn is_dead(&self, pings: Option<PingPong>) {
-        let Some(mut pings) = pings else { return pending().await };
-        let mut last_pong = Instant::now();
-        loop {
-            let silent_since = self.inflow.last_heard().max(last_pong);
-            sleep_until(silent_since + KEEP_ALIVE).await;
-            if self.inflow.last_heard() <= silent_since {
-                let Ok(Ok(_)) = timeout(KEEP_ALIVE, pings.ping(Ping::opaque())).await else {
-                    return;
-                };
-                last_pong = Instant::now();
-            }
-        }
-    }
 }
 
 fn builder(window_bytes: u64) -> Builder {
@@ -180,6 +165,7 @@ fn builder(window_bytes: u64) -> Builder {
     builder
         .initial_window_size(stream_window_bytes(window_bytes))
         .initial_connection_window_size(window_bytes as u32)
+        .max_send_buffer_size(MAX_SEND_BUFFER_BYTES)
         .max_frame_size(MAX_FRAME_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)

@@ -98,7 +98,11 @@ impl Inflow {
         self.became_busy.notified().await;
     }
 
-    /// When the last call or data arrived.
+    pub(crate) fn record_sign_of_life(&self) {
+        lock(&self.state).last_heard = Instant::now();
+    }
+
+    /// When the last call, data or pong arrived, or the client last took data that had to wait.
     pub(crate) fn last_heard(&self) -> Instant {
         lock(&self.state).last_heard
     }

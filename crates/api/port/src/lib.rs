@@ -39,6 +39,7 @@ pub use application::{Application, CallKind, CallType, Classify, RequestHandler,
 pub use drain::{CallGuard, Drain, OpenCalls};
 pub use failure_log::OnRefusedNode;
 pub use health::{GrpcHealth, Health, HealthState};
+pub use http2::ReadOnDemand;
 pub use inflow::{WaitBudget, WaitPermit};
 pub use metrics::CallMetrics;
 pub use port::Port;

@@ -3,6 +3,7 @@
 use std::io;
 
 use bbb_access::{Caller, Rights};
+use bbb_port::ReadOnDemand;
 use bbb_reapi::{BlobResource, Compressor, Invalid, Resource, proto::bytestream::ReadRequest};
 use bbb_store::{Blob, Content, Encoding, Error, PinnedFile, READ_CHUNK_BYTES, ReadOptions, zstd};
 use bbb_tracker::{Transfer, TransferMeter};
@@ -28,6 +29,37 @@ use crate::{
 
 /// The memory of a streaming zstd encoder at [`zstd::LEVEL`] with its output, in bytes.
 const ENCODER_BYTES: u64 = 2 << 20;
+
+/// A piece of this size needs no reservation.
+const MIN_PIECE_BYTES: u64 = 8 << 10;
+
+/// The memory of which downloads take what can be spared. A download never waits for memory, so
+/// slow readers cannot make other downloads fail.
+#[derive(Clone)]
+struct DownloadMemory {
+    /// For large pieces, encoders and cached frames.
+    requests: Budget,
+    /// For small pieces. A few dozen encoders exhaust `requests`, and leave this alone.
+    replies: Budget,
+}
+
+impl DownloadMemory {
+    /// The size of the next piece of `wanted_bytes`, with its memory.
+    fn piece(&self, wanted_bytes: u64) -> (u64, Reservation) {
+        let large = wanted_bytes.min(READ_CHUNK_BYTES);
+        let memory = (large > SMALL_REPLY_BYTES).then(|| self.requests.try_reserve_spare(large));
+        memory.flatten().map_or_else(|| self.small_piece(wanted_bytes), |memory| (large, memory))
+    }
+
+    /// As [`Self::piece`], with at most [`SMALL_REPLY_BYTES`].
+    fn small_piece(&self, wanted_bytes: u64) -> (u64, Reservation) {
+        let small = wanted_bytes.min(SMALL_REPLY_BYTES);
+        match (small > MIN_PIECE_BYTES).then(|| self.replies.try_reserve_spare(small)).flatten() {
+            Some(memory) => (small, memory),
+            None => (small.min(MIN_PIECE_BYTES), Reservation::default()),
+        }
+    }
+}
 
 /// Handles a `Read` of a blob or a log.
 pub(super) async fn read(
@@ -61,22 +93,26 @@ pub(super) async fn read(
     let blob = blob.map_err(|error| error.into_status())?;
     let range = read_options.within(resource.digest.size_bytes());
     meter.count(resource.instance.as_str(), Transfer::Read, 1, range.end - range.start);
-    let budget = context.wire.budget();
+    let memory = DownloadMemory {
+        requests: context.wire.budget().clone(),
+        replies: context.replies.clone(),
+    };
     if resource.compressor == Compressor::Identity {
-        return send_uncompressed(blob, budget, deadline).await;
+        return send_uncompressed(blob, memory, deadline).await;
     }
-    send_compressed(blob, (resource.instance, resource.digest), cache, budget, deadline).await
+    send_compressed(blob, (resource.instance, resource.digest), cache, memory, deadline).await
 }
 
 /// Sends the blob as zstd. A slow reader holds a cached frame even after the cache has evicted it,
-/// so the frame also counts against `budget`.
+/// so the frame also counts against `memory`.
 async fn send_compressed(
     blob: Blob,
     key: BlobKey,
     cache: &CompressedBlobs,
-    budget: &Budget,
+    memory: DownloadMemory,
     deadline: Option<Instant>,
 ) -> Result<Response, Status> {
+    let budget = &memory.requests;
     let needed_bytes = CompressedBlobs::needed_bytes(&blob);
     if let Some(memory) = needed_bytes.and_then(|bytes| budget.try_reserve_spare(bytes)) {
         let frame = cache.get_or_compress(key, blob).await.map_err(Error::into_status)?;
@@ -87,14 +123,14 @@ async fn send_compressed(
         return Ok(send(frame, deadline));
     }
     let encoding = blob.encoding;
-    let stored = pieces(Blob { encoding: Encoding::Identity, ..blob }, budget);
+    let stored = pieces(Blob { encoding: Encoding::Identity, ..blob }, memory.clone());
     if encoding == Encoding::Zstd {
         return Ok(streaming_response(stored, deadline));
     }
-    let Some(memory) = budget.try_reserve_spare(ENCODER_BYTES) else {
-        return Ok(streaming_response(small_frames(stored), deadline));
+    let Some(encoder) = budget.try_reserve_spare(ENCODER_BYTES) else {
+        return Ok(streaming_response(small_frames(stored, memory), deadline));
     };
-    let mut frame = one_frame(stored, memory);
+    let mut frame = one_frame(stored, encoder);
     if let Some(key) = key {
         frame = cache.record(key, frame, budget);
     }
@@ -134,14 +170,14 @@ fn requested_range(request: &ReadRequest, resource: &BlobResource) -> Result<Rea
 /// Sends the blob uncompressed; a small one without a stream.
 async fn send_uncompressed(
     mut blob: Blob,
-    budget: &Budget,
+    memory: DownloadMemory,
     deadline: Option<Instant>,
 ) -> Result<Response, Status> {
     let mut first = None;
     match (&mut blob.content, blob.encoding) {
         (Content::Bytes(bytes), Encoding::Identity) => return Ok(send(bytes.clone(), deadline)),
         (Content::File(file), Encoding::Identity) => {
-            let piece = read_piece(file, budget).await.map_err(Error::into_status)?;
+            let piece = read_piece(file, &memory).await.map_err(Error::into_status)?;
             if file.range.is_empty() {
                 return Ok(unary(Message::of_bytes(DATA_FIELD, piece)));
             }
@@ -149,37 +185,31 @@ async fn send_uncompressed(
         }
         _ => {}
     }
-    Ok(streaming_response(stream::iter(first).chain(pieces(blob, budget)), deadline))
+    Ok(streaming_response(stream::iter(first).chain(pieces(blob, memory)), deadline))
 }
 
 /// As [`Blob::into_stream`], with files read by [`read_piece`].
-fn pieces(blob: Blob, budget: &Budget) -> Pieces {
+fn pieces(blob: Blob, memory: DownloadMemory) -> Pieces {
     let Blob { encoding: Encoding::Identity, content: Content::File(file), .. } = blob else {
         return blob.into_stream();
     };
-    stream::try_unfold((file, budget.clone()), |(mut file, budget)| async move {
+    stream::try_unfold((file, memory), |(mut file, memory)| async move {
         if file.range.is_empty() {
             return Ok(None);
         }
-        let piece = read_piece(&mut file, &budget).await?;
-        Ok(Some((piece, (file, budget))))
+        let piece = read_piece(&mut file, &memory).await?;
+        Ok(Some((piece, (file, memory))))
     })
     .boxed()
 }
 
-/// Takes the next piece off a file: a large one that counts against `budget` until it is sent, or a
-/// small one if memory is short. A download never waits for memory, so slow readers cannot make
-/// other downloads fail.
-async fn read_piece(file: &mut PinnedFile, budget: &Budget) -> Result<Bytes, Error> {
+/// Takes the next piece off a file. It counts against `memory` until it is sent.
+async fn read_piece(file: &mut PinnedFile, memory: &DownloadMemory) -> Result<Bytes, Error> {
     let start = file.range.start;
-    let mut len = (file.range.end - start).min(READ_CHUNK_BYTES);
-    let memory = if len > SMALL_REPLY_BYTES { budget.try_reserve_spare(len) } else { None };
-    if memory.is_none() {
-        len = len.min(SMALL_REPLY_BYTES);
-    }
+    let (len, reserved) = memory.piece(file.range.end - start);
     let piece = file.read(start..start + len).await?;
     file.range.start += len;
-    Ok(memory.unwrap_or_default().holding(piece))
+    Ok(reserved.holding(piece))
 }
 
 /// Compresses with one encoder, whose `memory` stays reserved until the client has read all.
@@ -191,14 +221,21 @@ fn one_frame(stored: Pieces, memory: Reservation) -> Pieces {
 }
 
 /// Makes a frame of each small piece, which needs no memory in between.
-fn small_frames(stored: Pieces) -> Pieces {
-    let frames = stored.map_ok(|piece| {
+fn small_frames(stored: Pieces, memory: DownloadMemory) -> Pieces {
+    let frames = stored.map_ok(move |piece| {
+        let memory = memory.clone();
         // Even the empty blob needs a frame.
-        let starts = (0..piece.len().max(1)).step_by(SMALL_REPLY_BYTES as usize);
-        stream::iter(starts).map(move |start| {
-            let end = piece.len().min(start + SMALL_REPLY_BYTES as usize);
-            zstd::encode_bytes(&piece[start..end]).map_err(compression_failed)
-        })
+        let mut rest = Some(piece);
+        stream::iter(std::iter::from_fn(move || {
+            let piece = rest.take()?;
+            let (len, reserved) = memory.small_piece(piece.len() as u64);
+            let len = len as usize;
+            // An empty rest would keep the memory of the whole piece.
+            rest = (len < piece.len()).then(|| piece.slice(len..));
+            let frame = zstd::encode_bytes(&piece[..len]).map_err(compression_failed);
+            // The copy drops the unused part of zstd's buffer, which `holding` does not count.
+            Some(frame.map(|frame| reserved.holding(Bytes::copy_from_slice(&frame))))
+        }))
     });
     frames.try_flatten().boxed()
 }
@@ -215,12 +252,16 @@ fn streaming_response(
         Ok(piece) => split_into_messages(piece).left_stream(),
         Err(error) => stream::once(async { Err(error.into_status()) }).right_stream(),
     });
-    streaming(messages, deadline)
+    let mut response = streaming(messages, deadline);
+    response.extensions_mut().insert(ReadOnDemand);
+    response
 }
 
 fn split_into_messages(mut piece: Bytes) -> impl Stream<Item = Result<Message, Status>> {
     stream::iter(std::iter::from_fn(move || {
-        let next = piece.split_to(piece.len().min(MAX_DATA_BYTES));
+        let is_last = piece.len() <= MAX_DATA_BYTES;
+        let next =
+            if is_last { std::mem::take(&mut piece) } else { piece.split_to(MAX_DATA_BYTES) };
         (!next.is_empty()).then(|| Ok(Message::of_bytes(DATA_FIELD, next)))
     }))
 }

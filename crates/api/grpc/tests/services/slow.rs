@@ -12,7 +12,7 @@ use bbb_reapi::{
     ToProto as _,
     proto::{bytestream, reapi},
 };
-use bbb_store::zstd;
+use bbb_store::{Instances, Stores, TreeCache, Trees, zstd};
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt as _, channel::mpsc, stream};
@@ -42,7 +42,7 @@ struct Rig {
     router: Router,
     memory: Arc<MemoryStore>,
     disk: Arc<Disk>,
-    _tasks: TaskGroup,
+    tasks: TaskGroup,
     _folder: tempfile::TempDir,
 }
 
@@ -59,7 +59,7 @@ impl Rig {
         let budgets = Budgets::new(request_bytes, 24 << 20).with_spools(Arc::clone(&disk));
         let router =
             Services::new(settings(), &budgets, open_gate(instances)).into_router(tasks.stop());
-        Self { router, memory, disk, _tasks: tasks, _folder: folder }
+        Self { router, memory, disk, tasks, _folder: folder }
     }
 
     /// Starts a call, and returns the body of its answer or the status of its refusal.
@@ -295,5 +295,44 @@ async fn a_compressed_download_without_spare_memory_keeps_no_encoder() {
             sent.windows(4).filter(|magic| *magic == [0x28, 0xb5, 0x2f, 0xfd]).count(),
             frames
         );
+    }
+}
+
+#[tokio::test]
+async fn stalled_downloads_hold_only_spare_memory_and_still_succeed() {
+    const REQUEST_BYTES: usize = 16 << 20;
+    let mut rig = Rig::new(REQUEST_BYTES as u64, 1 << 30);
+    let disk = Arc::clone(&rig.disk);
+    let instances = Instances::new(move |name| {
+        let cas = disk.cas(name);
+        let trees = Arc::new(Trees::new(name.clone(), cas.clone(), Arc::new(TreeCache::new(0))));
+        Stores { cas, action_cache: disk.action_cache(name), records: disk.records(name), trees }
+    });
+    let budgets = Budgets::new(REQUEST_BYTES as u64, 24 << 20);
+    let services = Services::new(settings(), &budgets, open_gate(Arc::new(instances)));
+    rig.router = services.into_router(rig.tasks.stop());
+    let data = noise(3 << 20);
+    let digest = Digest::of(FUNCTION, &data);
+    rig.disk.cas(&InstanceName::default()).put(digest, data.clone().into()).await.unwrap();
+    for kind in ["blobs", "compressed-blobs/zstd"] {
+        let resource_name = format!("{kind}/{digest}");
+        let request = framed(&bytestream::ReadRequest { resource_name, ..Default::default() });
+        let mut stalled = Vec::new();
+        for _ in 0..SLOW_CLIENTS {
+            let body = rig.call_fast(READ, request.clone().into(), "identity").await.unwrap();
+            let mut body = body.into_data_stream();
+            // The head and the data of one message, which a connection holds until it is sent.
+            let first = [body.next().await.unwrap().unwrap(), body.next().await.unwrap().unwrap()];
+            stalled.push((first, body));
+        }
+        let held_bytes: usize = stalled.iter().map(|([_, data], _)| data.len()).sum();
+        assert!(held_bytes < REQUEST_BYTES / 2 + SLOW_CLIENTS * (9 << 10), "{kind}: {held_bytes}");
+
+        let (first, rest) = stalled.pop().unwrap();
+        let body = Body::from_stream(stream::iter(first).map(Ok).chain(rest));
+        let read: Vec<bytestream::ReadResponse> = replies(body).await;
+        let sent: Vec<u8> = read.into_iter().flat_map(|reply| reply.data).collect();
+        let decoded = zstd::decode_bytes(&sent, data.len());
+        assert!(if kind == "blobs" { sent == data } else { decoded.unwrap() == data }, "{kind}");
     }
 }

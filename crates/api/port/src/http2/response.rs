@@ -3,7 +3,7 @@
 use std::{
     future::poll_fn,
     pin::{Pin, pin},
-    task::{Context, Poll, ready},
+    task::Poll,
     time::SystemTime,
 };
 
@@ -14,6 +14,15 @@ use http::{
     header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, DATE},
 };
 use http_body::{Body, Frame};
+
+/// An extension of a response whose body gets its data by reading it. The port then polls the body
+/// only once the client can take data, so that a stalled download holds none.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOnDemand;
+
+/// After a piece of this size, the next is read while that one is sent. A body makes such pieces
+/// only while it has memory to spare.
+const READ_AHEAD_FROM_BYTES: usize = 128 << 10;
 
 pub(super) async fn send<B>(
     mut reply: SendResponse<Bytes>,
@@ -30,8 +39,9 @@ pub(super) async fn send<B>(
         let (mut head, body) = response.await?.into_parts();
         complete_headers(&mut head.headers, &body);
         let is_empty = body.is_end_stream();
+        let is_on_demand = head.extensions.get::<ReadOnDemand>().is_some();
         let stream = reply.send_response(Response::from_parts(head, ()), is_empty)?;
-        if is_empty { Ok(()) } else { send_body(stream, body).await }
+        if is_empty { Ok(()) } else { send_body(stream, body, is_on_demand).await }
     };
     if let Err(error) = sent.await {
         tracing::debug!(%error, "A response was interrupted");
@@ -53,11 +63,19 @@ fn complete_headers(headers: &mut HeaderMap, body: &impl Body) {
     }
 }
 
-async fn send_body<B>(mut stream: SendStream<Bytes>, mut body: B) -> Result<(), h2::Error>
+async fn send_body<B>(
+    mut stream: SendStream<Bytes>,
+    mut body: B,
+    is_on_demand: bool,
+) -> Result<(), h2::Error>
 where
     B: Body<Data = Bytes, Error = axum::Error> + Unpin,
 {
+    let mut last_bytes = 0;
     loop {
+        if is_on_demand && last_bytes < READ_AHEAD_FROM_BYTES {
+            wait_for_room(&mut stream).await?;
+        }
         let frame = poll_fn(|context| match Pin::new(&mut body).poll_frame(context) {
             Poll::Ready(frame) => Poll::Ready(Ok(frame)),
             Poll::Pending => as_error(stream.poll_reset(context)),
@@ -69,9 +87,9 @@ where
         match frame.map(Frame::into_data) {
             Some(Ok(data)) => {
                 if !data.is_empty() {
-                    stream.reserve_capacity(1);
-                    poll_fn(|context| poll_room(&mut stream, context)).await?;
+                    wait_for_room(&mut stream).await?;
                 }
+                last_bytes = data.len();
                 let is_last = body.is_end_stream();
                 stream.send_data(data, is_last)?;
                 if is_last {
@@ -87,14 +105,12 @@ where
 }
 
 /// h2 buffers whatever it is given. So a piece waits until the client can take its first byte.
-fn poll_room(
-    stream: &mut SendStream<Bytes>,
-    context: &mut Context<'_>,
-) -> Poll<Result<(), h2::Error>> {
+async fn wait_for_room(stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
+    stream.reserve_capacity(1);
     while stream.capacity() == 0 {
-        ready!(stream.poll_capacity(context)).ok_or(Reason::CANCEL)??;
+        poll_fn(|context| stream.poll_capacity(context)).await.ok_or(Reason::CANCEL)??;
     }
-    Poll::Ready(Ok(()))
+    Ok(())
 }
 
 fn as_error<T>(reset: Poll<Result<Reason, h2::Error>>) -> Poll<Result<T, h2::Error>> {

@@ -1,8 +1,8 @@
 //! A real client behind a long link. Time is paused, so it counts round trips exactly.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, sync::atomic::AtomicUsize, time::Duration};
 
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream};
 use h2::{
     SendStream,
     client::{ResponseFuture, SendRequest},
@@ -12,10 +12,10 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split},
     sync::mpsc,
     task::JoinSet,
-    time::sleep,
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::*;
+use super::{liveness::KEEP_ALIVE, *};
 use crate::window::SpareMemory;
 
 const ROUND_TRIP: Duration = Duration::from_millis(30);
@@ -176,4 +176,84 @@ async fn only_a_client_that_ignores_pings_loses_its_connection() {
     sleep(10 * KEEP_ALIVE).await;
     assert!(rig.spare.budget.free_bytes() > free_bytes, "the deaf client's window is free again");
     assert_eq!(quiet.upload(1).await, 1);
+}
+
+const PIECE_BYTES: usize = 8 << 10;
+
+/// A download without an end, by a client with this window whose link takes `bytes_per_s`.
+struct EndlessDownload {
+    body: h2::RecvStream,
+    /// How much the server has taken from the response's body.
+    read_bytes: Arc<AtomicUsize>,
+    bytes_per_s: Arc<AtomicUsize>,
+    server: tokio::task::AbortHandle,
+    _tasks: JoinSet<()>,
+}
+
+impl EndlessDownload {
+    async fn start(window_bytes: u32, bytes_per_s: usize) -> Self {
+        let Rig { spare, mut tasks } = Rig::new();
+        let read_bytes = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&read_bytes);
+        let answer = move |_| {
+            let counter = Arc::clone(&counter);
+            let pieces = stream::repeat(Bytes::from(vec![0; PIECE_BYTES]))
+                .inspect(move |piece| _ = counter.fetch_add(piece.len(), Relaxed));
+            let body = Body::from_stream(pieces.map(Ok::<_, Infallible>));
+            let response = Response::builder().extension(ReadOnDemand).body(body).unwrap();
+            Answer::Respond(None, std::future::ready(response))
+        };
+        let ((client_io, near), (far, server_io)) = (duplex(1 << 20), duplex(SOCKET_BYTES));
+        let serving = serve(server_io, Window::new(&spare), pending(), answer);
+        let server = tasks.spawn(async { drop(serving.await) });
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+            (split(near), split(far));
+        tasks.spawn(async move { drop(tokio::io::copy(&mut from_client, &mut to_server).await) });
+        let bytes_per_s = Arc::new(AtomicUsize::new(bytes_per_s));
+        let rate = Arc::clone(&bytes_per_s);
+        tasks.spawn(async move {
+            loop {
+                sleep(Duration::from_secs(1)).await;
+                let mut piece = vec![0; rate.load(Relaxed)];
+                let len = from_server.read(&mut piece).await.unwrap();
+                to_client.write_all(&piece[..len]).await.unwrap();
+            }
+        });
+        let mut builder = h2::client::Builder::new();
+        builder.initial_window_size(window_bytes).initial_connection_window_size(window_bytes);
+        let (mut client, connection) = builder.handshake::<_, Bytes>(client_io).await.unwrap();
+        tasks.spawn(async { drop(connection.await) });
+        let request = http::Request::get("http://node/").body(()).unwrap();
+        let body = client.send_request(request, true).unwrap().0.await.unwrap().into_body();
+        Self { body, read_bytes, bytes_per_s, server, _tasks: tasks }
+    }
+}
+
+/// What the buffers between the server and a slow link hold.
+const SOCKET_BYTES: usize = 1 << 20;
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_download_keeps_its_connection_until_the_client_takes_no_more() {
+    // A ping needs 100 s to get through the buffers.
+    let mut download = EndlessDownload::start(1 << 30, SOCKET_BYTES / 100).await;
+    let mut received_bytes = 0;
+    while received_bytes < 3 * SOCKET_BYTES {
+        received_bytes += download.body.data().await.unwrap().unwrap().len();
+    }
+    assert!(!download.server.is_finished());
+    download.bytes_per_s.store(0, Relaxed);
+    sleep(2 * KEEP_ALIVE + Duration::from_secs(1)).await;
+    assert!(download.server.is_finished());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_download_reads_only_what_its_window_and_the_link_take() {
+    let window_bytes = 8 * PIECE_BYTES;
+    let no_window = EndlessDownload::start(window_bytes as u32, SOCKET_BYTES).await;
+    let no_link = EndlessDownload::start(1 << 30, 1 << 10).await;
+    no_link.bytes_per_s.store(0, Relaxed);
+    sleep(KEEP_ALIVE / 2).await;
+    assert_eq!(no_window.read_bytes.load(Relaxed), window_bytes);
+    let held_bytes = no_link.read_bytes.load(Relaxed) - SOCKET_BYTES;
+    assert!(held_bytes <= MAX_SEND_BUFFER_BYTES + 2 * PIECE_BYTES, "{held_bytes}");
 }
