@@ -26,6 +26,8 @@ const SKIP_FOR: Duration = Duration::from_secs(30);
 /// An operation that takes this long makes the node check the bucket, because a hanging bucket has
 /// no other symptom.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+/// How often a caller that waits for the end of an outage looks again.
+const RECHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The bucket's health, as the node observes it.
 pub trait BucketState: Send + Sync + fmt::Debug {
@@ -136,6 +138,16 @@ impl OutageGuard {
         let Some(bucket) = &self.bucket else { return Ok(()) };
         let works = bucket.down_since().is_none() && bucket.is_reachable().await;
         works.then_some(()).ok_or(Outage)
+    }
+
+    /// Resolves once the bucket answers and is not known to fail writes. Sends no requests while
+    /// the node knows of an outage.
+    pub async fn until_bucket_works(&self) {
+        let Some(bucket) = &self.bucket else { return };
+        while bucket.failing_writes_since().is_some() || self.check().await.is_err() {
+            bucket.watch();
+            sleep(RECHECK_EVERY).await;
+        }
     }
 
     /// Whether writes are likely to work. Sends a request only if the node has been idle.

@@ -5,18 +5,27 @@
 //! given up only for a caller that may not execute, for the files of build events, or for a build
 //! that has uploaded a result and executed nothing. A Bazel that starts during an outage is told
 //! not to upload its results at all.
+//!
+//! A bucket that refuses the node fails a call at once, and Bazel would use up its retries within
+//! seconds. So Bazel gets that failure as late as it would from a silent bucket, or when the bucket
+//! works again (ADR 137).
 
 use std::{convert::Infallible, time::Duration};
 
 use axum::{extract::Request, response::Response};
 use bbb_access::{Gate, Operation, Outage, OutageGuard, Rights};
+use bbb_reapi::REQUEST_METADATA_HEADER;
+use futures::FutureExt as _;
 use quick_cache::sync::Cache;
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
 use crate::{caller, request_metadata, status, wire::refuse};
 
 /// Waiting through a shorter outage costs less than building what is cached.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// How long the stores retry a silent bucket. It is below Bazel's default `--remote_timeout`.
+const MAX_HOLD: Duration = Duration::from_secs(50);
 /// How many builds are remembered. A forgotten one waits for the bucket.
 const MAX_BUILDS: usize = 4096;
 
@@ -43,6 +52,7 @@ impl OutageRules {
         mut request: Request,
         next: impl FnOnce(Request) -> F,
     ) -> Response {
+        let next = |request| self.holding_failure(request, next);
         let (operation, status): (_, fn(String) -> Status) =
             match request.uri().path().rsplit('/').next().unwrap_or_default() {
                 "GetActionResult" => (Operation::Lookup, status::not_found),
@@ -71,12 +81,33 @@ impl OutageRules {
             };
         // Boxed, because the guard's timers would otherwise enlarge the future of every call.
         match Box::pin(self.guard.run(operation, next(request))).await {
-            // A bucket that refuses the node fails a call at once, which the client would retry.
+            // Only the failures of Bazel's calls are held until the guard gives up.
             Ok(response) if !(is_unavailable(&response) && self.guard.is_failing(operation)) => {
                 response
             }
             _ => refuse(status(Outage.to_string())),
         }
+    }
+
+    /// Passes a request to `next`. If the call is Bazel's and fails during an outage, holds the
+    /// response back. Other clients may not retry, and would only fail later.
+    fn holding_failure<F: Future<Output = Response>>(
+        &self,
+        request: Request,
+        next: impl FnOnce(Request) -> F,
+    ) -> impl Future<Output = Response> {
+        let deadline = Instant::now() + MAX_HOLD;
+        let metadata = request.headers().get(REQUEST_METADATA_HEADER).cloned();
+        next(request).then(move |response| async move {
+            if is_unavailable(&response)
+                && request_metadata::is_bazel(&request_metadata::parse(metadata.as_ref()))
+            {
+                // Boxed, because it would otherwise enlarge the future of every call.
+                let _still_fails =
+                    Box::pin(timeout_at(deadline, self.guard.until_bucket_works())).await;
+            }
+            response
+        })
     }
 
     /// Remembers that a build uploads results. Returns whether it uses only the cache.
@@ -110,27 +141,24 @@ fn is_unavailable(response: &Response) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{ops::Range, sync::Arc};
 
     use base64::prelude::*;
     use bbb_access::{AccessRules, BucketState};
-    use bbb_reapi::{
-        REQUEST_METADATA_HEADER,
-        proto::reapi::{RequestMetadata, ToolDetails},
-    };
+    use bbb_reapi::proto::reapi::{RequestMetadata, ToolDetails};
     use bbb_store::Instances;
     use futures::future::BoxFuture;
     use prost::Message as _;
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
 
     #[derive(Debug)]
-    struct DownSince(Instant);
+    struct DownDuring(Range<Instant>);
 
-    impl BucketState for DownSince {
+    impl BucketState for DownDuring {
         fn down_since(&self) -> Option<Instant> {
-            Some(self.0)
+            self.0.contains(&Instant::now()).then_some(self.0.start)
         }
         fn failing_writes_since(&self) -> Option<Instant> {
             None
@@ -140,13 +168,18 @@ mod tests {
             false
         }
         fn is_reachable(&self) -> BoxFuture<'_, bool> {
-            Box::pin(async { false })
+            Box::pin(async { self.down_since().is_none() })
         }
     }
 
     fn rules() -> OutageRules {
+        rules_for_outage_of(Duration::from_hours(1))
+    }
+
+    fn rules_for_outage_of(length: Duration) -> OutageRules {
         let gate = Gate::new(AccessRules::default(), Arc::new(Instances::new(|_| unreachable!())));
-        OutageRules::new(OutageGuard::new(Arc::new(DownSince(Instant::now()))), gate)
+        let bucket = DownDuring(Instant::now()..Instant::now() + length);
+        OutageRules::new(OutageGuard::new(Arc::new(bucket)), gate)
     }
 
     /// `build` is an invocation, or `INVOCATION/ACTION`.
@@ -184,12 +217,37 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn lookups_wait_through_a_short_outage_and_then_miss_at_once() {
-        let hanging = rules();
-        let refusing = rules();
-        assert_eq!(call(&refusing, "a", "GetActionResult", 0).await, (Code::Unavailable, 0));
-        assert_eq!(call(&hanging, "a", "GetActionResult", 50).await, (Code::NotFound, 15));
-        assert_eq!(call(&hanging, "a", "GetActionResult", 50).await, (Code::NotFound, 0));
-        assert_eq!(call(&refusing, "a", "GetActionResult", 0).await, (Code::NotFound, 0));
+        for fails_after_s in [0, 50] {
+            let rules = rules();
+            for waits_s in [15, 0] {
+                let answer = call(&rules, "a", "GetActionResult", fails_after_s).await;
+                assert_eq!(answer, (Code::NotFound, waits_s), "{fails_after_s}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_costs_bazel_as_few_retries_as_a_silence() {
+        for method in ["FindMissingBlobs", "Write", "Read", "Execute"] {
+            let rules = rules_for_outage_of(Duration::from_secs(120));
+            for (fails_after_s, waits_s) in [(0, 50), (50, 50), (0, 20), (0, 0)] {
+                let answer = call(&rules, "a", method, fails_after_s).await;
+                assert_eq!(answer, (Code::Unavailable, waits_s), "{method}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn other_clients_get_a_refusal_at_once_and_later_a_miss() {
+        let rules = rules();
+        for expected in [Code::Unavailable, Code::NotFound] {
+            let began = Instant::now();
+            let service = async |_| refuse(status::unavailable("no bucket"));
+            let response = rules.answer(request("buck2", "a", "GetActionResult"), service).await;
+            let code = Status::from_header_map(response.headers()).unwrap().code();
+            assert_eq!((code, began.elapsed()), (expected, Duration::ZERO));
+            sleep(PATIENCE).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]

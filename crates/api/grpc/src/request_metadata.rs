@@ -3,7 +3,7 @@
 use base64::{Engine as _, engine::DecodePaddingMode, engine::general_purpose as engines};
 use bbb_build_events::repair_encoding;
 use bbb_reapi::{REQUEST_METADATA_HEADER, RequestMetadata};
-use http::HeaderMap;
+use http::{HeaderMap, HeaderValue};
 
 /// gRPC writes base64 without padding, and takes it with and without.
 const BASE64: engines::GeneralPurpose = engines::GeneralPurpose::new(
@@ -18,7 +18,11 @@ const OLD_HEADER: &str = "google.devtools.remoteexecution.v1test.requestmetadata
 
 /// Parses the header. A missing or malformed header gives the default.
 pub(crate) fn of(headers: &HeaderMap) -> RequestMetadata {
-    let header = headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_HEADER));
+    parse(headers.get(REQUEST_METADATA_HEADER).or_else(|| headers.get(OLD_HEADER)))
+}
+
+/// As [`of`], for the header's value.
+pub(crate) fn parse(header: Option<&HeaderValue>) -> RequestMetadata {
     let bytes = header.and_then(|header| BASE64.decode(header.as_bytes()).ok());
     let mut metadata = bytes.map(|bytes| RequestMetadata::decode(&bytes)).unwrap_or_default();
     if is_bazel(&metadata) {
