@@ -39,8 +39,8 @@ x-node: &node
   cap_drop: [ALL]
   # The sandbox creates namespaces and mounts /proc.
   security_opt: [apparmor=unconfined, seccomp=unconfined, systempaths=unconfined]
-  # Up to an hour for running calls of `run`, and then the drain.
-  stop_grace_period: 3630s
+  # Up to an hour for running calls of `run`, 25 s for the drain, and 15 s to copy pending writes and close.
+  stop_grace_period: 3640s
   healthcheck: *healthcheck
   depends_on:
     s3: { condition: service_healthy }

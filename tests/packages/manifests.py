@@ -99,8 +99,8 @@ def references(file):
         (rule,) = spec["affinity"]["podAntiAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"]
         if selected(rule["podAffinityTerm"]["labelSelector"]["matchLabels"]) != {name}:
             yield f"the anti-affinity of {name} does not select its pods"
-        # A node waits for calls of `run` for up to an hour before it drains.
-        stop_s = 3600 + int(settings["BBB_DRAIN_TIMEOUT"].removesuffix("s")) + 5
+        # A node waits for calls of `run` for up to an hour before it drains. Afterwards it copies pending writes, and closes.
+        stop_s = 3600 + int(settings["BBB_DRAIN_TIMEOUT"].removesuffix("s")) + 15
         needed = container["lifecycle"]["preStop"]["sleep"]["seconds"] + stop_s
         if spec["terminationGracePeriodSeconds"] < needed:
             yield f"{name} needs a grace period of {needed} s"

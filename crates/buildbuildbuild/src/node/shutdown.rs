@@ -273,3 +273,34 @@ async fn poll_until(is_met: impl Fn() -> bool) {
         sleep(POLL_EVERY).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The default of `--drain_timeout`.
+    const DRAIN_S: u64 = 25;
+    const CLOSE_S: u64 = 5;
+
+    #[test]
+    fn the_shipped_grace_periods_leave_time_to_copy_pending_writes() {
+        let number = |file: &str, after: &str| -> u64 {
+            let path = format!("{}/../../{file}", env!("CARGO_MANIFEST_DIR"));
+            let text = std::fs::read_to_string(path).unwrap();
+            let rest = text.split_once(after).unwrap().1;
+            rest.split(|it: char| !it.is_ascii_digit()).next().unwrap().parse().unwrap()
+        };
+        let calls_s = MAX_CALL_WAIT.as_secs();
+        let pod = "packaging/helm/buildbuildbuild/templates/_pod.tpl";
+        for (file, after, before_copying_s) in [
+            ("compose.yaml", "stop_grace_period: ", calls_s + DRAIN_S),
+            (pod, "add .group.drainSeconds ", calls_s + number(pod, "sleep: { seconds: ")),
+            ("packaging/systemd/buildbuildbuild.service", "\nTimeoutStopSec=", DRAIN_S),
+            ("docs/how-to/containers.md", "--stop-timeout=", DRAIN_S),
+            ("docs/how-to/restart.md", "wait at least ", 0),
+        ] {
+            let needed_s = before_copying_s + STOP_GRACE.as_secs() + CLOSE_S;
+            assert!(number(file, after) >= needed_s, "{file} needs {needed_s}");
+        }
+    }
+}

@@ -35,8 +35,8 @@ spec:
   {{- end }}
   # Service links would define variables such as BBB_PORT if a service were named bbb.
   enableServiceLinks: false
-  # The preStop pause, up to an hour for running calls of `run`, BBB_DRAIN_TIMEOUT, and 5 s or more to close the port.
-  terminationGracePeriodSeconds: {{ add .group.drainSeconds 3615 }}
+  # The preStop pause, up to an hour for running calls of `run`, BBB_DRAIN_TIMEOUT, and 15 s to copy pending writes and close.
+  terminationGracePeriodSeconds: {{ add .group.drainSeconds 3620 }}
   {{- with $values.image.pullSecrets }}
   imagePullSecrets:
     {{- range . }}
