@@ -196,6 +196,18 @@ fn a_waiting_step_whose_client_has_left_does_not_start() {
 }
 
 #[test]
+fn a_running_call_whose_client_has_left_keeps_its_place_for_a_minute() {
+    let (mut world, [worker]) = cluster();
+    let [left, _, waiting] = [1, 2, 3].map(|key| world.submit(call(key)).unwrap());
+    world.core.unwatched(world.now(), left, Absence::Left);
+    world.wait_alive(Duration::from_secs(59));
+    assert!(world.end(left).is_none());
+    assert_eq!((world.worker_of(left), world.worker_of(waiting)), (Some(worker), None));
+    world.wait_alive(Duration::from_secs(2));
+    assert!(matches!(world.end(left), Some(End::Failed(Failure::Cancelled(_)))));
+}
+
+#[test]
 fn the_step_after_a_cancelled_one_goes_to_the_runner_that_is_still_reported_busy() {
     let (mut world, [worker, _]) = cluster();
     let first = world.submit(step_of(1, 7)).unwrap();
