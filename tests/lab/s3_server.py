@@ -3,7 +3,7 @@
 It is a process of its own, so that a busy client does not add to the delays. These paths control it, and answer with JSON:
 
     /_latency?read_s=0.03&write_s=0.06&stalled_share=0.01   sets the delays
-    /_refuse?NODE=1                                         answers 500 to the node with this name from now on
+    /_refuse?NODE=STATUS                                    answers this to the node with this name; with 0 nothing, with 200 as usual
     /_clock?advance_s=N                                     moves the clock of Date and Last-Modified ahead
     /_log?since=TIME                                        the answered requests that began at this Unix time or later
     /_stored                                                the bytes of all objects
@@ -25,6 +25,7 @@ from .traffic import Request
 
 BYTES_PER_SECOND = 90e6  # Of one connection.
 STALL_S = 0.5
+SILENCE = 0
 MAX_PENDING_CONNECTIONS = 2048
 READ_BUFFER_BYTES = 1 << 20
 # Timers are too coarse for shorter transfers.
@@ -45,7 +46,7 @@ class Server:
         self._objects = Objects()
         self._latency = Latency()
         self._log: list[Request] = []
-        self._refused: set[str] = set()
+        self._refused: dict[str, float] = {}
         self._random = random.Random(1)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -69,7 +70,9 @@ class Server:
                 delay_s = STALL_S
             await asyncio.sleep(began + delay_s + len(request.body) / BYTES_PER_SECOND - time.time())
         node = request.headers.get("authorization", "").partition("Credential=")[2].partition("/")[0]
-        response = error(500, "InternalError") if node in self._refused else self._objects.answer(request)
+        while (status := int(self._refused.get(node, 200))) == SILENCE:
+            await asyncio.sleep(STALL_S)
+        response = self._objects.answer(request) if status == 200 else error(status, "AccessDenied" if status == 403 else "InternalError")
         read_bytes = 0 if request.method == "HEAD" else len(response.body)
         if delay_s and read_bytes / BYTES_PER_SECOND > MIN_TRANSFER_S:
             await asyncio.sleep(read_bytes / BYTES_PER_SECOND)

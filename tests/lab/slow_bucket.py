@@ -42,8 +42,12 @@ class SlowBucket:
         yield
         await self.set_latency(latency)
 
-    async def refuse(self, node: str) -> None:
-        await loopback.request(self.port, f"/_refuse?{node}=1")
+    async def refuse(self, node: str, status: int = 500) -> None:
+        """With the status `SILENCE`, the node gets no answers."""
+        await loopback.request(self.port, f"/_refuse?{node}={status}")
+
+    async def admit(self, node: str) -> None:
+        await self.refuse(node, 200)
 
     async def advance_clock(self, seconds: float) -> None:
         """Nodes take the time from the bucket. Call this while none runs, or they see their clocks disagree."""

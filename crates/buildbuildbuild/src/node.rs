@@ -4,10 +4,11 @@
 //! owner of each task, in the order `data`, `components`, `worker`, port; `shutdown.rs` stops them.
 
 mod assets;
+pub(crate) mod bucket_folder;
 pub(crate) mod build_events;
 mod components;
 mod coordinator;
-mod data;
+pub(crate) mod data;
 mod estimates;
 mod external;
 mod fitness;
@@ -81,6 +82,7 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     let bucket = open_bucket_until_signal(&settings, memory, groups, &mut signals).await?;
     let stores = NodeStores::open(&settings, bound, bucket, memory, groups).await?;
     settings.remember_node_name();
+    bucket_folder::remember(&settings);
     let components = Components::start(&settings, &stores, groups)?;
     let (proxy, runner_connections) = RunnerProxy::local(&groups.cleaning)?;
     let (capabilities, on_worker) = match settings.worker_slots {
@@ -154,6 +156,7 @@ async fn open_bucket_until_signal(
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Arc<Bucket>>> {
     let Some(flags) = &settings.bucket else { return Ok(None) };
+    bucket_folder::check(settings)?;
     tokio::select! {
         opened = open_bucket(flags, settings, memory, &groups.bucket) => opened.map(Some),
         // Each request has a deadline, but the upgrade of a bucket lists all of its objects.

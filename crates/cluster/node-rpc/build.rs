@@ -5,7 +5,8 @@ use std::error::Error;
 fn main() -> Result<(), Box<dyn Error>> {
     let folders = ["proto", "../work-wire/proto"];
     folders.iter().for_each(|folder| println!("cargo::rerun-if-changed={folder}"));
-    let files = ["bbb/peer/v1/node.proto", "bbb/peer/v1/images.proto"];
+    let files =
+        ["bbb/peer/v1/node.proto", "bbb/peer/v1/images.proto", "bbb/peer/v1/shared_objects.proto"];
     let descriptors = protox::compile(files, folders)?;
     tonic_prost_build::configure()
         .build_client(false)

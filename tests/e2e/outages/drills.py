@@ -79,8 +79,8 @@ def bucket_refuses_a_front(site: Deployment, _: Build) -> Iterator[None]:
     token = site.new_token("ci/leaked")
     assert site.get(sick, BLOB, token)[0] == 200
     with site.refused([sick]):
-        assert f"not confirmed by {sick.name};" in site.command("token", "revoke", "ci/leaked", f"--server=grpcs://{HOST}:{leader.port}")
-        assert site.get(leader, BLOB, token)[0] == 401
+        assert "not confirmed" not in site.command("token", "revoke", "ci/leaked", f"--server=grpcs://{HOST}:{leader.port}")
+        assert [site.get(node, BLOB, token)[0] for node in site.fronts] == [401, 401]
         wait_until_aside(site, sick)
         until("the node refuses clients", lambda: site.get(sick, BLOB, token)[0] == 503)
         yield

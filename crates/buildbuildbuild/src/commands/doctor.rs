@@ -98,7 +98,7 @@ async fn check_node(findings: &mut Findings, args: &DoctorArgs, settings: &Setti
         network::check_health(findings.for_check("health"), page);
     }
     let cache = match &settings.bucket {
-        Some(flags) => bucket::check(findings, flags).await,
+        Some(flags) => bucket::check(findings, flags, settings).await,
         None => Some(exec_root::ExecRootState::on_disk(settings)),
     };
     if let Some(cache) = cache {

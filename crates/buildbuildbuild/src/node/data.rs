@@ -28,6 +28,12 @@ use crate::{
     },
 };
 
+/// The folders whose objects every node must obey, even one that has lost the bucket.
+pub(super) const SHARED_FOLDERS: [&str; 2] =
+    [crate::operator::identities::FOLDER, ShortcutBans::FOLDER];
+
+type FolderStore = Arc<dyn object_store::ObjectStore>;
+
 /// The open stores of a node.
 pub(super) struct NodeStores {
     pub(super) memory: MemorySplit,
@@ -90,8 +96,9 @@ impl NodeStores {
         )
         .await?;
         let cutoff_store = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
-        let shortcut_bans = start_shortcut_bans(bucket.as_ref(), &disk, &groups.bucket)
+        let (bans, copies) = shared_folder(bucket.as_ref(), &disk, ShortcutBans::FOLDER)
             .context("cannot use the folder for cold tools (--cache_dir)")?;
+        let shortcut_bans = ShortcutBans::start(bans, copies, &groups.bucket);
         let folders = [
             crate::operator::identities::FOLDER,
             crate::node::estimates::FOLDER,
@@ -112,15 +119,19 @@ impl NodeStores {
     }
 }
 
-fn start_shortcut_bans(
+/// The store of one of the [`SHARED_FOLDERS`]. If that is in the bucket, the second store is for
+/// copies on the disk.
+pub(crate) fn shared_folder(
     bucket: Option<&Arc<Bucket>>,
     disk: &Disk,
-    tasks: &TaskGroup,
-) -> anyhow::Result<Arc<ShortcutBans>> {
-    let folder = |bucket| crate::node::insight::object_folder(bucket, disk, ShortcutBans::FOLDER);
-    let store = folder(bucket)?;
-    let copies_on_disk = bucket.map(|_| folder(None)).transpose()?;
-    Ok(ShortcutBans::start(store, copies_on_disk, tasks))
+    root: &'static str,
+) -> anyhow::Result<(FolderStore, Option<FolderStore>)> {
+    debug_assert!(SHARED_FOLDERS.contains(&root));
+    let on_disk = crate::node::insight::object_folder(None, disk, root)?;
+    Ok(match bucket {
+        Some(bucket) => (bucket.shared_folder(root), Some(on_disk)),
+        None => (on_disk, None),
+    })
 }
 
 /// Starts cluster membership, if configured. Discovery starts later.
@@ -232,6 +243,8 @@ pub(super) fn instances(
     let disk = Arc::clone(&stores.disk);
     let bucket = stores.bucket.clone();
     let peers = stores.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
+    let has_queue = tiers.as_ref().is_some_and(|tiers| tiers.pending_entries().is_some());
+    let readers = stores.membership.as_ref().filter(|_| has_queue).map(Membership::reading_peers);
     let synced = must_sync(settings).then(|| Arc::clone(&stores.disk));
     let distrust = Arc::clone(&stores.distrust) as Arc<dyn TrustCutoff>;
     let cache = Arc::new(TreeCache::new(stores.memory.trees_bytes));
@@ -244,6 +257,9 @@ pub(super) fn instances(
         if let Some(peers) = &peers {
             results = peers.with_pending_results(name, results);
             index = index.map(|index| peers.with_pending_index(index));
+        }
+        if let Some((readers, bucket)) = readers.clone().zip(bucket.clone()) {
+            results = readers.comparing(bucket, name.clone(), results);
         }
         if let Some(disk) = &synced {
             cas = Arc::new(Synced::new(cas, disk, name));

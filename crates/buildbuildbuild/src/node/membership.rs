@@ -25,7 +25,8 @@ use bbb_membership::{
 };
 use bbb_node_rpc::{
     Connections, Fitness, FitnessSources, Introductions, LocalNode, NodeServer, NodeService,
-    PeerTier, PeerTierSettings, SharedImages, SharedLogs,
+    PeerTier, PeerTierSettings, ReadingPeers, SharedImages, SharedLogs, SharedObjectsServer,
+    SharedObjectsService,
     assets::SharedAssets,
     work::{ClusterDispatch, MakeScheduler, PeerTransport, WorkSettings},
 };
@@ -152,6 +153,7 @@ impl Membership {
         let for_retries = cluster.clone();
         introductions.on_repeat_needed(move |member| for_retries.introduce_again(member));
         introductions.follow(cluster.view(), peers);
+        bucket.set_peers(Box::new(introductions.reading_peers(cluster.view())));
         connections.follow(cluster.view(), peers);
         let listed = flags.autojoin_s3.as_ref().map(|_| ListedNodes::unknown()).unwrap_or_default();
         let tier = PeerTier::new(
@@ -296,6 +298,16 @@ impl Membership {
             Arc::clone(&self.tier),
             Arc::clone(&self.introductions),
         )
+    }
+
+    /// The peers that read the bucket for this node while it cannot.
+    pub(crate) fn reading_peers(&self) -> ReadingPeers {
+        self.introductions.reading_peers(self.view())
+    }
+
+    /// The service that reads the bucket for peers that cannot.
+    pub(crate) fn shared_objects_service(&self) -> SharedObjectsServer<SharedObjectsService> {
+        self.introductions.shared_objects_service(&super::data::SHARED_FOLDERS)
     }
 
     /// The mTLS configuration for incoming connections from peers.

@@ -251,6 +251,7 @@ impl ServiceDependencies<'_> {
             AssetService::new(shared, self.assets.clone(), accepts_pushes).into_fetch_server(),
         )
         .with_service(membership.service(disk))
+        .with_service(membership.shared_objects_service())
         .with_service(ImagesService::new(self.images.local.clone()))
         .with_services_under(
             "/near",

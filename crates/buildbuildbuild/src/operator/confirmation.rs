@@ -34,7 +34,8 @@ impl Propagation {
                 &format!("Warning: not confirmed by {}; check or stop them.\n", silent.join(", "));
         }
         if self.has_bucket {
-            text += "Any other node follows once it has read the bucket, usually within 10 s.\n";
+            text +=
+                "Any other node follows within about 10 s, if it reaches the bucket or a peer.\n";
         }
         text
     }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{
     flags::{Settings, WebUiMode},
-    node::{insight, scheduler_handle::SchedulerHandle},
+    node::{data::shared_folder, scheduler_handle::SchedulerHandle},
     operator::{confirmation::Propagation, route_rules::caller},
 };
 
@@ -38,12 +38,8 @@ pub(crate) async fn start(
     audit: Audit,
     tasks: &TaskGroup,
 ) -> anyhow::Result<(Option<Arc<Identities>>, DistrustedWriters)> {
-    let folder = |bucket| {
-        insight::object_folder(bucket, disk, FOLDER)
-            .context("cannot use the folder for tokens (--cache_dir)")
-    };
-    let store = folder(bucket)?;
-    let on_disk = bucket.map(|_| folder(None)).transpose()?;
+    let (store, on_disk) = shared_folder(bucket, disk, FOLDER)
+        .context("cannot use the folder for tokens (--cache_dir)")?;
     let Some(path) = settings.access.policy.clone() else {
         let writers = DistrustedWriters::open(store, on_disk).await;
         return Ok((

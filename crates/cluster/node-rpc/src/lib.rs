@@ -35,6 +35,7 @@ mod pending;
 mod proto;
 mod relay;
 mod service;
+mod shared_objects;
 mod stats;
 mod tier;
 mod traffic;
@@ -50,8 +51,12 @@ pub use images::{ImagesService, SharedImages, read_image, write_image};
 pub use introduce::{Introductions, PROTOCOL};
 pub use logs::SharedLogs;
 pub use pending::WriteBackNodes;
-pub use proto::{images_server::ImagesServer, node_server::NodeServer};
+pub use proto::{
+    images_server::ImagesServer, node_server::NodeServer,
+    shared_objects_server::SharedObjectsServer,
+};
 pub use service::NodeService;
+pub use shared_objects::{ReadingPeers, SharedObjectsService};
 pub use stats::PeerStats;
 pub use tier::{PeerTier, PeerTierSettings};
 pub use traffic::ZoneBytes;

@@ -25,6 +25,12 @@ use object_store::{
 pub(crate) use self::identity::FolderGone;
 use self::identity::FolderIdentity;
 
+/// Whether a node has started a bucket in `root`. The identity marker does not show that, because
+/// [`Folder::open`] creates it for `doctor` too. Blocks.
+pub fn holds_bucket(root: &std::path::Path) -> io::Result<bool> {
+    Ok(root.join("v1/meta/version").try_exists()? || root.join("v2").try_exists()?)
+}
+
 /// Warns about unsafe mount options and calls [`remove_leftovers`].
 pub fn maintain(root: &std::path::Path, folders: &[&str], group: &TaskGroup) {
     mount::warn_about_options(root);

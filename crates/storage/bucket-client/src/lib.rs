@@ -21,6 +21,7 @@ pub mod hostile;
 mod http_options;
 mod list;
 mod location;
+pub mod peer_reads;
 mod provider;
 pub mod retry;
 mod settings;

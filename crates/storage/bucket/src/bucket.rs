@@ -9,8 +9,8 @@ use std::{
 };
 
 use bbb_bucket_client::{
-    BucketSettings, BucketStats, RecentAttempts, budget::BufferBudget, retry::Failure,
-    store::BucketClient,
+    BucketSettings, BucketStats, RecentAttempts, budget::BufferBudget, peer_reads::PeerFallback,
+    retry::Failure, store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{expiry_policies::ExpiryPolicies, format::VersionWatch, keys::ObjectKeys};
@@ -32,6 +32,7 @@ pub struct Bucket {
     pub(super) retention: Mutex<Option<Vec<RetentionFinding>>>,
     /// The last value of each shared setting. A read that gives it again needs no confirmation.
     pub(super) last_read_settings: Mutex<BTreeMap<&'static str, Bytes>>,
+    pub(super) peers: PeerFallback,
     pub(super) budget: Arc<BufferBudget>,
     /// The values of `--expire_after` that the nodes of the bucket use.
     pub(super) expiry_policies: Arc<ExpiryPolicies>,

@@ -34,7 +34,8 @@ mod tests;
 pub use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, BucketStats, Cloud, CloudVariable, LocationError,
     ObjectClients, RecentAttempts, S3_ENDPOINT_VARIABLES, aws_endpoint, aws_region,
-    folder::remove_leftovers,
+    folder::{holds_bucket, remove_leftovers},
+    peer_reads::BucketPeers,
 };
 pub use bbb_bucket_layout::{
     format::Format,

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, ObjectClients, budget::BufferBudget, connect,
-    folder, retry::Failure, store::BucketClient,
+    folder, peer_reads::PeerFallback, retry::Failure, store::BucketClient,
 };
 use bbb_bucket_format1::Format1;
 use bbb_bucket_layout::{
@@ -120,6 +120,7 @@ impl Bucket {
             expiry_policies,
             retention: Mutex::default(),
             last_read_settings: Mutex::default(),
+            peers: PeerFallback::default(),
             own_mark_check: tokio::sync::Notify::new(),
             group: group.clone(),
             keys,

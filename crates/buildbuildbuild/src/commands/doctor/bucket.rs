@@ -16,7 +16,10 @@ use super::{
     exec_root::ExecRootState,
     finding::{Check, Findings},
 };
-use crate::flags::BucketFlags;
+use crate::{
+    flags::{BucketFlags, Settings},
+    node::bucket_folder,
+};
 
 const MAX_LATENCY: Duration = Duration::from_millis(100);
 const MIN_BYTES_PER_S: f64 = 10e6;
@@ -25,8 +28,16 @@ const MAX_CLOCK_OFFSET_S: f64 = 30.0;
 
 /// Checks the bucket, and returns what the later check of the exec root needs to know about it.
 /// Returns `None` if the bucket cannot be read or denies a permission.
-pub(super) async fn check(findings: &mut Findings, flags: &BucketFlags) -> Option<ExecRootState> {
+pub(super) async fn check(
+    findings: &mut Findings,
+    flags: &BucketFlags,
+    node: &Settings,
+) -> Option<ExecRootState> {
     let mut check = findings.for_check("bucket");
+    if let Err(error) = bucket_folder::check(node) {
+        check.error(format!("{error:#}"), "The node does not start.", "Correct what is named.");
+        return None;
+    }
     let cloud = flags.location.cloud();
     let settings = BucketSettings { initial_setting: Some(EXEC_ROOT_SETTING), ..flags.settings() };
     let found = match inspect(&settings).await {

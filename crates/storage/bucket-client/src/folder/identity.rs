@@ -25,7 +25,7 @@ use uuid::Uuid;
 /// The folder is no longer the bucket that the node opened.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the bucket folder is unmounted, deleted or replaced ({} is missing); mount it again, or restart the node to use the folder as it is",
+    "the bucket folder is unmounted, deleted or replaced ({} is missing); mount it again, or restart the node if it was replaced on purpose",
     .0.display()
 )]
 pub(crate) struct FolderGone(PathBuf);

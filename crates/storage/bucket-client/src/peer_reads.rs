@@ -1,0 +1,213 @@
+//! Reads small shared objects, such as revocations, through other nodes while this node cannot read
+//! the bucket (ADR 137).
+//!
+//! A peer answers from the bucket, never from its memory. So its answer is as current as this
+//! node's own read would be, and readers need not know who has answered. Writes never go through a
+//! peer.
+
+use std::{
+    fmt,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{
+    StreamExt as _, TryFutureExt as _, TryStreamExt as _,
+    future::{Either, select},
+    stream::{self, BoxStream},
+};
+use object_store::{
+    CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, path::Path,
+};
+use tokio::time::timeout;
+
+/// How long the bucket may stay silent before peers are asked too.
+const HEAD_START: Duration = Duration::from_millis(500);
+
+/// Other nodes of the same bucket. Names are relative to the bucket's prefix. The outer `None`
+/// means that no node could read the bucket.
+#[async_trait]
+pub trait BucketPeers: Send + Sync {
+    /// The content of an object, if it exists.
+    async fn get(&self, name: &str) -> Option<Option<Bytes>>;
+
+    /// The names of the objects in a folder, relative to that folder.
+    async fn list(&self, folder: &str) -> Option<Vec<String>>;
+}
+
+/// A node's [`BucketPeers`], once it has any. Clones share them.
+#[derive(Clone, Default)]
+pub struct PeerFallback(Arc<OnceLock<Box<dyn BucketPeers>>>);
+
+impl PeerFallback {
+    /// Only the first call has an effect.
+    pub fn set(&self, peers: Box<dyn BucketPeers>) {
+        let _already_set = self.0.set(peers);
+    }
+
+    /// The outcome of `own`, which reads the object `name`, or else a peer's answer.
+    pub async fn get<E>(
+        &self,
+        name: &str,
+        own: impl Future<Output = Result<Option<Bytes>, E>>,
+    ) -> Result<Option<Bytes>, E> {
+        hedged(own, async { self.0.get()?.get(name).await }).await
+    }
+
+    /// Adds the fallback to `own`, which is the bucket's folder `root`.
+    pub fn around(&self, own: Arc<dyn ObjectStore>, root: &'static str) -> Arc<dyn ObjectStore> {
+        Arc::new(SharedFolder { own, root, peers: self.clone() })
+    }
+}
+
+/// The first answer. Fails with the error of `own` if there is none.
+async fn hedged<T, E>(
+    own: impl Future<Output = Result<T, E>>,
+    peers: impl Future<Output = Option<T>>,
+) -> Result<T, E> {
+    let (mut own, peers) = (pin!(own), pin!(peers));
+    let first = match timeout(HEAD_START, &mut own).await {
+        Ok(outcome) => Either::Left((outcome, peers)),
+        Err(_) => select(own, peers).await,
+    };
+    match first {
+        Either::Left((Ok(answer), _)) | Either::Right((Some(answer), _)) => Ok(answer),
+        Either::Left((Err(error), peers)) => peers.await.ok_or(error),
+        Either::Right((None, own)) => own.await,
+    }
+}
+
+/// Only whole objects and whole listings fall back. They have no times, and listings no sizes.
+#[derive(Clone)]
+struct SharedFolder {
+    own: Arc<dyn ObjectStore>,
+    root: &'static str,
+    peers: PeerFallback,
+}
+
+#[async_trait]
+impl ObjectStore for SharedFolder {
+    async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
+        if options.head || options.range.is_some() {
+            return self.own.get_opts(key, options).await;
+        }
+        let own = async {
+            match self.own.get_opts(key, options).and_then(GetResult::bytes).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                read => read.map(Some),
+            }
+        };
+        let Some(bytes) = self.peers.get(&format!("{}/{key}", self.root), own).await? else {
+            let source = "there is no such object".into();
+            return Err(object_store::Error::NotFound { path: key.to_string(), source });
+        };
+        let size = bytes.len() as u64;
+        Ok(GetResult {
+            payload: GetResultPayload::Stream(stream::iter([Ok(bytes)]).boxed()),
+            meta: ObjectMeta { size, ..named(key.clone()) },
+            range: 0..size,
+            attributes: object_store::Attributes::default(),
+            extensions: http::Extensions::default(),
+        })
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        if prefix.is_some() {
+            return self.own.list(prefix);
+        }
+        let Self { own, root, peers } = self.clone();
+        let listing = async move {
+            let own = own.list(None).map_ok(|meta| meta.location).try_collect::<Vec<_>>();
+            let peers = async {
+                let names = peers.0.get()?.list(root).await?;
+                names.iter().map(|name| Path::parse(name).ok()).collect()
+            };
+            Ok(stream::iter(hedged(own, peers).await?).map(named).map(Ok))
+        };
+        listing.try_flatten_stream().boxed()
+    }
+
+    async fn put_opts(&self, key: &Path, data: PutPayload, how: PutOptions) -> Result<PutResult> {
+        self.own.put_opts(key, data, how).await
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        key: &Path,
+        options: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        self.own.put_multipart_opts(key, options).await
+    }
+
+    fn delete_stream(
+        &self,
+        keys: BoxStream<'static, Result<Path>>,
+    ) -> BoxStream<'static, Result<Path>> {
+        self.own.delete_stream(keys)
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.own.list_with_delimiter(prefix).await
+    }
+
+    async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
+        self.own.copy_opts(from, to, options).await
+    }
+}
+
+fn named(location: Path) -> ObjectMeta {
+    let last_modified = chrono::DateTime::UNIX_EPOCH;
+    ObjectMeta { location, last_modified, size: 0, e_tag: None, version: None }
+}
+
+impl fmt::Display for SharedFolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.own)
+    }
+}
+
+impl fmt::Debug for SharedFolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SharedFolder").field(&self.own).finish()
+    }
+}
+
+impl fmt::Debug for PeerFallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PeerFallback").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    async fn after<T>(milliseconds: u64, answer: T) -> T {
+        sleep(Duration::from_millis(milliseconds)).await;
+        answer
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn peers_are_asked_only_after_a_failure_or_a_silence_and_the_first_answer_counts() {
+        let (own, failed, peer) = (Ok("own"), Err("failed"), Some("peer"));
+        for ((own_ms, own), (peer_ms, peer), expected) in [
+            ((400, own), (0, peer), (own, 400)),
+            ((10, failed), (20, peer), (Ok("peer"), 30)),
+            ((10, failed), (20, None), (failed, 30)),
+            ((9000, own), (20, peer), (Ok("peer"), 520)),
+            ((9000, own), (20, None), (own, 9000)),
+            ((600, own), (9000, peer), (own, 600)),
+            ((600, failed), (200, peer), (Ok("peer"), 700)),
+        ] {
+            let began = Instant::now();
+            let answer = hedged(after(own_ms, own), after(peer_ms, peer)).await;
+            assert_eq!((answer, began.elapsed().as_millis()), expected);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+"""A node that cannot use the bucket obeys what the others store there, and spares Bazel's retries."""
+
+# mypy: allow-untyped-decorators
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from lab.actions import Action
+from lab.cluster import Cluster
+from lab.loopback import HOST, exchange
+from lab.node import Node
+from lab.project import Project
+from lab.protos import reapi
+from lab.s3_server import SILENCE
+from lab.slow_bucket import SlowBucket, slow_bucket
+from lab.tasks import wait_until
+
+ADMIN = "bbb_admin"
+POLICY = f"""
+[tokens]
+"admin/1" = "{hashlib.sha256(ADMIN.encode()).hexdigest()}"
+
+[[rule]]
+token = "admin/*"
+rights = ["upload", "pages", "metrics", "admin"]
+
+[[rule]]
+token = "ci/*"
+rights = ["upload"]
+"""
+OUTAGE_S = 60
+
+
+@pytest.fixture
+async def bucket() -> AsyncIterator[SlowBucket]:
+    async with slow_bucket() as bucket:
+        yield bucket
+
+
+async def start(cluster: Cluster, work: Path, count: int) -> list[Node]:
+    (work / "policy.toml").write_text(POLICY)
+    cluster.flags += [f"--policy={work}/policy.toml", "--write_back"]
+    nodes = [cluster.new_node(0) for _ in range(count)]
+    for node in nodes:
+        node.headers = {"x-build-key": ADMIN}
+    await cluster.start(nodes)
+    return nodes
+
+
+async def send(node: Node, method: str, path: str, body: bytes | None = None, token: str = ADMIN) -> tuple[int, str]:
+    status, answer = await asyncio.to_thread(exchange, HOST, node.port, method, path, body, {"x-build-key": token})
+    return status, answer.decode(errors="replace")
+
+
+async def command(node: Node, method: str, path: str, body: bytes | None = None) -> str:
+    status, answer = await send(node, method, path, body)
+    assert status == 200, answer
+    return answer.strip()
+
+
+async def status_for(node: Node, token: str) -> int:
+    return (await send(node, "GET", "/access/whoami", token=token))[0]
+
+
+async def store_result(node: Node, name: str, token: str = ADMIN) -> str:
+    path = f"/ac/{Action(name).digest.hash}"
+    assert (await send(node, "PUT", path, reapi.ActionResult(stdout_raw=name.encode()).SerializeToString(), token))[0] == 200
+    return path
+
+
+@pytest.mark.parametrize("fault", [403, pytest.param(SILENCE, marks=pytest.mark.release)])
+async def test_it_obeys_revocations_cutoffs_and_bans(cluster: Cluster, bucket: SlowBucket, work: Path, fault: int) -> None:
+    healthy, sick = await start(cluster, work, 2)
+    await bucket.refuse(sick.name, fault)
+    tokens = [await command(healthy, "PUT", f"/access/tokens?name=ci/{name}") for name in ("leaked", "other")]
+    assert [await status_for(sick, token) for token in tokens] == [200, 200]
+    assert "2 of 2 nodes have confirmed" in await command(healthy, "DELETE", "/access/tokens?name=ci/leaked")
+    assert [await status_for(sick, token) for token in tokens] == [401, 200]
+    await command(healthy, "PUT", "/distrust", b"2020-01-01T00:00:00Z")
+    assert "written before 2020-01-01T00:00:00Z" in await command(sick, "GET", "/distrust")
+
+    async def knows_the_ban() -> bool:
+        return "the tool 0123 differed" in await command(sick, "GET", "/distrust")
+
+    await bucket.write("cold-tools/v1/0123.json", b"{}")
+    await wait_until("the node knows the ban", knows_the_ban, 60)
+
+
+async def test_it_serves_no_distrusted_result(cluster: Cluster, bucket: SlowBucket, work: Path) -> None:
+    healthy, sick = await start(cluster, work, 2)
+    token = await command(healthy, "PUT", "/access/tokens?name=ci/leaked")
+    await bucket.refuse(sick.name, 403)
+    assert await status_for(sick, token) == 200
+    results = [await store_result(sick, "one", token), await store_result(sick, "two")]
+    for method, path, expected in [
+        ("PUT", "/distrust/writer?identity=ci/leaked", [404, 200]),
+        ("PUT", "/distrust", [404, 404]),
+        ("DELETE", "/distrust", [404, 200]),
+    ]:
+        await command(healthy, method, path, b"now")
+        assert [(await sick.get(result))[0] for result in results] == expected, path
+
+
+@pytest.mark.release
+async def test_it_learns_from_a_peer_that_it_cannot_admit(cluster: Cluster, bucket: SlowBucket, work: Path) -> None:
+    """That is the case while the nodes are restarted with a new key for the bucket."""
+    healthy, sick = await start(cluster, work, 2)
+    token = await command(healthy, "PUT", "/access/tokens?name=ci/leaked")
+    assert await status_for(sick, token) == 200
+    kept, removed = Action("kept"), Action("removed")
+    client = cluster.client(sick, ADMIN)
+    await client.upload_inputs([kept, removed])
+    await bucket.refuse(sick.name, 403)
+    paths = [await store_result(sick, name) for name in ("kept", "removed")]
+    await healthy.stop()
+    await healthy.start([sick])
+    await command(healthy, "DELETE", "/access/tokens?name=ci/leaked")
+
+    async def is_refused() -> bool:
+        return await status_for(sick, token) == 401
+
+    await wait_until("the token is refused", is_refused, 120)
+    assert await sick.members() <= {sick.name}
+
+    async def is_uploaded() -> bool:
+        return "\nbuildbuildbuild_write_back_pending 0\n" in await command(healthy, "GET", "/metrics")
+
+    # Both results are still pending on the sick node.
+    assert "removed the entry" in await command(healthy, "DELETE", paths[1])
+    await wait_until("the removal is in the bucket", is_uploaded, 60)
+    assert [await client.look_up(action) is not None for action in (kept, removed)] == [True, False]
+
+
+@pytest.mark.release
+async def test_refusals_do_not_use_up_the_retries_of_bazel(cluster: Cluster, bucket: SlowBucket, library: Project) -> None:
+    node = await cluster.add_node(2)
+    await library.build(node.url, "--nobuild", "--remote_download_minimal", "//:some")
+    await bucket.refuse(node.name, 403)
+    build = asyncio.create_task(library.build(node.url, "--remote_retries=3", "//:some"))
+    # The length of the outage. Three retries of calls that fail at once take a second.
+    await asyncio.wait([build], timeout=OUTAGE_S)
+    await bucket.admit(node.name)
+    assert (await asyncio.wait_for(build, 300)).remote > 0
