@@ -238,7 +238,9 @@ async fn a_slow_download_keeps_its_connection_until_the_client_takes_no_more() {
     let mut download = EndlessDownload::start(1 << 30, SOCKET_BYTES / 100).await;
     let mut received_bytes = 0;
     while received_bytes < 3 * SOCKET_BYTES {
-        received_bytes += download.body.data().await.unwrap().unwrap().len();
+        let data =
+            timeout(KEEP_ALIVE, download.body.data()).await.expect("the download is cut off");
+        received_bytes += data.unwrap().unwrap().len();
     }
     assert!(!download.server.is_finished());
     download.bytes_per_s.store(0, Relaxed);
