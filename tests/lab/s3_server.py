@@ -3,7 +3,7 @@
 It is a process of its own, so that a busy client does not add to the delays. These paths control it, and answer with JSON:
 
     /_latency?read_s=0.03&write_s=0.06&stalled_share=0.01   sets the delays
-    /_refuse?NODE=1                                         answers 500 to the node with this name from now on
+    /_refuse?NODE=STATUS                                    answers this to the node with this name; with 0 nothing, with 200 as usual
     /_packs?status=N                                        answers each write of a pack with 503, 400 (full) or 200
     /_clock?advance_s=N                                     moves the clock of Date and Last-Modified ahead
     /_log?since=TIME                                        the answered requests that began at this Unix time or later
@@ -27,6 +27,7 @@ from .traffic import Request
 BYTES_PER_SECOND = 90e6  # Of one connection.
 STALL_S = 0.5
 PACK_ERRORS = {400: "XMinioAdminBucketQuotaExceeded", 503: "SlowDown"}
+SILENCE = 0
 MAX_PENDING_CONNECTIONS = 2048
 READ_BUFFER_BYTES = 1 << 20
 # Timers are too coarse for shorter transfers.
@@ -47,7 +48,7 @@ class Server:
         self._objects = Objects()
         self._latency = Latency()
         self._log: list[Request] = []
-        self._refused: set[str] = set()
+        self._refused: dict[str, float] = {}
         self._pack_status = 200
         self._random = random.Random(1)
 
@@ -72,8 +73,10 @@ class Server:
                 delay_s = STALL_S
             await asyncio.sleep(began + delay_s + len(request.body) / BYTES_PER_SECOND - time.time())
         node = request.headers.get("authorization", "").partition("Credential=")[2].partition("/")[0]
-        if node in self._refused:
-            response = error(500, "InternalError")
+        while (status := int(self._refused.get(node, 200))) == SILENCE:
+            await asyncio.sleep(STALL_S)
+        if status != 200:
+            response = error(status, "AccessDenied" if status == 403 else "InternalError")
         elif self._pack_status in PACK_ERRORS and request.kind == "PUT" and "/v2/packs/" in request.key:
             response = error(self._pack_status, PACK_ERRORS[self._pack_status])
         else:
