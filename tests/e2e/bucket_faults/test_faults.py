@@ -29,8 +29,8 @@ async def test_mixed_faults_lose_nothing(cluster: Cluster, proxy: Proxy, garage:
     await ledger.write(writer, seed, 80, "--concurrency=16")
     # These are larger than a pack.
     assert (await ledger.write(writer, seed, 2, f"--blob_bytes={40 << 20}")).blobs == 2
-    assert len({entry.key for entry in garage.pack_entries() if (entry.value, entry.size_bytes) == ("chunked", 40 << 20)}) == 2
     await ledger.verify(await cluster.replace_all(2), "--retries=5", "--concurrency=16")
+    assert len({entry.key for entry in garage.pack_entries() if (entry.value, entry.size_bytes) == ("chunked", 40 << 20)}) == 2
     assert len(kinds_of_faults(proxy)) >= 3
     proxy.heal()
     await ledger.verify(await cluster.replace_all(2))
@@ -79,6 +79,7 @@ async def test_an_outage_beyond_the_deadline_fails_no_build(cluster: Cluster, pr
     assert second.outputs == first.outputs
 
 
+@pytest.mark.parametrize("write_back", [False])
 @pytest.mark.parametrize("status", [507, 403])
 async def test_a_full_bucket_refuses_writes_and_serves_reads(
     cluster: Cluster, proxy: Proxy, ledger: Ledger, work: Path, seed: int, status: int

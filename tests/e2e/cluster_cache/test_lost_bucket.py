@@ -11,6 +11,7 @@ import pytest
 
 from lab.actions import Action
 from lab.cluster import Cluster
+from lab.complaints import BUCKET_FAILS
 from lab.loopback import HOST, exchange
 from lab.node import Node
 from lab.project import Project
@@ -19,6 +20,7 @@ from lab.s3_server import SILENCE
 from lab.slow_bucket import SlowBucket, slow_bucket
 from lab.tasks import wait_until
 
+pytestmark = [pytest.mark.parametrize("write_back", [True]), pytest.mark.warns(BUCKET_FAILS)]
 ADMIN = "bbb_admin"
 POLICY = f"""
 [tokens]
@@ -43,7 +45,7 @@ async def bucket() -> AsyncIterator[SlowBucket]:
 
 async def start(cluster: Cluster, work: Path, count: int) -> list[Node]:
     (work / "policy.toml").write_text(POLICY)
-    cluster.flags += [f"--policy={work}/policy.toml", "--write_back"]
+    cluster.flags.append(f"--policy={work}/policy.toml")
     nodes = [cluster.new_node(0) for _ in range(count)]
     for node in nodes:
         node.headers = {"x-build-key": ADMIN}

@@ -29,11 +29,10 @@ LARGE_STEP = "dd if=/dev/zero of=/dev/null bs=300M count=1 status=none; sleep 3"
 @dataclass(frozen=True)
 class Drill:
     event: Callable[[Deployment, Build], AbstractContextManager[None]]
-    # Bazel gives up on a refused download after a minute, but repeats a refused action much longer, and may hang after a refused lookup.
-    build: Literal["passes", "repeats commands", "waits", "waits or fails"]
+    build: Literal["passes", "repeats commands", "waits"]
     # A regular expression for the output of a failing `status --check`. Without one, the check passes.
     status: str = ""
-    # The alerts that fire if the event lasts. If the build waits or fails, the drill lasts until they have.
+    # The alerts that fire if the event lasts. If the build waits, the drill lasts until they have.
     alerts: tuple[str, ...] = ()
     flags: tuple[str, ...] = ()
     balancers: tuple[str, ...] = ("haproxy", "nginx", "dns")
@@ -177,7 +176,7 @@ DRILLS = [
     Drill(ordinary_day, "passes"),
     Drill(bucket_refuses_a_worker_briefly, "passes"),
     Drill(bucket_refuses_a_front, "passes", "away from node-2.*\n.*t lost the bucket", ("BbbFinding",)),
-    Drill(only_a_worker_has_the_key, "waits or fails", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
+    Drill(only_a_worker_has_the_key, "waits", "CRITICAL: The bucket fails", ("BbbBucketFailing",)),
     Drill(bucket_refuses_writes, "passes", "takes no writes", ("BbbBucketFailing",), balancers=("haproxy",)),
     Drill(bucket_refuses_writes, "waits", "takes no writes", ("BbbBucketFailing",), flags=("--write_back=false",)),
     Drill(disk_of_the_leader_hangs, "repeats commands", "disk hangs on node-1", ("BbbFinding", "BbbCriticalFinding")),

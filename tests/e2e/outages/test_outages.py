@@ -76,20 +76,18 @@ def test_drill(site: Deployment, drill: Drill) -> None:
         build.wait_at_gate()
         with drill.event(site, build):
             build.gate.touch()
-            if passes := not drill.build.startswith("waits"):
+            if passes := drill.build != "waits":
                 print(f"the build ended after {build.finish():.0f} s")
                 assert drill.build == "repeats commands" or RAN_AGAIN not in build.log()
             until(f"status says '{drill.status}'", lambda: re.search(drill.status or r"\A\Z", site.complaint()))
             alerts = site.prometheus.active if passes else site.prometheus.fired
             until(f"the alerts include {drill.alerts}", lambda: alerts() >= set(drill.alerts))
             print(f"pending or firing: {sorted(site.prometheus.active())}")
-            assert passes or build.is_running() or (drill.build == "waits or fails" and build.has_failed()), build.log()
+            assert passes or build.is_running(), build.log()
         if drill.build == "waits":
             build.finish()
     site.wait_until_whole()
     assert site.prometheus.fired() <= set(drill.alerts)
-    if drill.build == "waits or fails":
-        build.run(site.bazel_flags())
     check_nothing_is_lost(site, {build: LEVELS})
 
 

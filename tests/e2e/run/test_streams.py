@@ -51,7 +51,7 @@ async def test_a_closed_stdout_and_a_timeout_end_the_command(checkout: Checkout)
 
 @pytest.mark.parametrize("is_external", [False, True])
 async def test_input_and_git_reach_a_worker_behind_another_node(cluster: Cluster, policy: Path, work: Path, is_external: bool) -> None:
-    front, other = await cluster.add_nodes(0, 0 if is_external else 1, flags=[f"--policy={policy}", "--write_back"])
+    front, other = await cluster.add_nodes(0, 0 if is_external else 1, flags=[f"--policy={policy}"])
     if is_external:
         await cluster.add_external_worker(other.port, 1, "bbb_worker")
     checkout = Checkout(work / "checkout", front.url)
