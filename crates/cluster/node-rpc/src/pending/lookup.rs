@@ -112,10 +112,11 @@ impl WriteBackNodes {
         let keys = Arc::from([key(instance, kind, digest)]);
         let query =
             async |writer: Arc<WriterClient>| (writer.id().clone(), writer.query(&keys).await);
-        // Without the only holder of a result, the lookup could serve an older one from the bucket.
-        let needs_one = kind == EntryKind::Result && lookup.entries.is_empty();
-        let holders =
-            self.all_but_a_slow_last(needs_one, holders.into_iter().map(&query).collect());
+        // Any holder of a result may have a version that replaces those of the others.
+        if kind == EntryKind::Result {
+            others.append(&mut holders);
+        }
+        let holders = self.all_but_a_slow_last(holders.into_iter().map(&query).collect());
         let (holders, others) = futures::join!(holders, join_all(others.into_iter().map(&query)));
         for (id, response) in holders.into_iter().chain(others) {
             match response {
@@ -179,17 +180,13 @@ impl WriteBackNodes {
         unmirrored
     }
 
-    /// Each entry is on two nodes, so a frozen one need not hold up the lookup, unless the other
-    /// has failed. With `needs_one`, the first answer is awaited in any case.
+    /// Each blob is on two nodes, so a frozen one need not hold up the lookup, unless the other
+    /// has failed.
     async fn all_but_a_slow_last(
         &self,
-        needs_one: bool,
         mut queries: FuturesUnordered<impl Future<Output = Response>>,
     ) -> Vec<Response> {
         let mut responses: Vec<Response> = Vec::new();
-        if needs_one {
-            responses.extend(queries.next().await);
-        }
         while queries.len() > usize::from(responses.iter().all(|(_, answer)| answer.is_some())) {
             responses.extend(queries.next().await);
         }

@@ -10,24 +10,31 @@
 mod copies;
 mod zones;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use bbb_digest::Digest;
+use bbb_node_rpc::PeerTimeouts;
 use bbb_reapi::{
     ToProto as _,
     proto::reapi::{Directory, FileNode, OutputFile},
 };
 use bbb_store::{
     ActionResult, BackingStores as _, Error, ReadOptions, TreeCache, TreePresence, Trees,
+    write_time,
 };
 use bbb_test_bucket::Faults;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;
+use tokio::time::timeout;
 
 use crate::{
     link::State,
-    rig::{Node, Rig, blob, instance, until},
+    rig::{Node, Rig, blob, instance, scaled_timeouts, until},
 };
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -35,7 +42,10 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 /// A cluster in which these nodes write back. The bucket refuses their uploads as full, so their
 /// entries stay pending.
 async fn with_writers(writers: &[&str]) -> Rig {
-    let mut rig = Rig::of(&[]).await;
+    add_writers(Rig::of(&[]).await, writers).await
+}
+
+async fn add_writers(mut rig: Rig, writers: &[&str]) -> Rig {
     for name in NAMES {
         rig.add_node(name, writers.contains(&name)).await;
     }
@@ -217,6 +227,28 @@ async fn newest_pending_result_wins_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lookup_waits_for_the_slow_holder_of_the_newest_result() {
+    let impatient = PeerTimeouts { last_holder: Duration::ZERO, ..scaled_timeouts(20) };
+    let rig = add_writers(Rig::with(&[], impatient).await, &["a", "b"]).await;
+    let (action, _) = rig.blob_of(&["a"], 100);
+    let stamped = |code| {
+        let mut result = result(code);
+        write_time::set(&mut result, SystemTime::now());
+        result
+    };
+    rig.node("a").results().put(action, stamped(1)).await.unwrap();
+    // Only "b" has the second result.
+    rig.see("b", &[]);
+    rig.node("b").results().put(action, stamped(2)).await.unwrap();
+    rig.node("b").link.set(State::Hung);
+    let mut lookup = pin!(exit_code(rig.node("c"), action));
+    let early = timeout(Duration::from_millis(300), &mut lookup).await;
+    assert!(early.is_err(), "{early:?}");
+    rig.node("b").link.set(State::Whole);
+    assert_eq!(lookup.await, Some(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn result_is_kept_if_its_blob_is_pending_on_another_node() {
     let rig = with_writers(&["a", "b"]).await;
     let b = rig.node("b");
@@ -299,6 +331,6 @@ async fn leaving_writer_writes_through() {
             }
         }
     };
-    let error = tokio::time::timeout(Duration::from_secs(30), is_refused).await.unwrap();
+    let error = timeout(Duration::from_secs(30), is_refused).await.unwrap();
     assert!(matches!(error, Error::Full { .. }), "{error}");
 }
