@@ -14,8 +14,12 @@ STOPS_AT_ONCE = "Stopping at once"
 NODE_IS_LOST = (
     f"{_WORK_FAILS}|Node not admitted|This node is alone|A node sends gossip but does not answer|Failed to attach to the cluster"
     "|Stopping a task that waited too long|The scheduler is not reading|Another node has this node's name|Cannot announce this node"
+    r"|packet refused: is \d+ s old"
 )
-BUCKET_FAILS = f"{_WORK_FAILS}|; will retry|Still cannot|Write-back failed|Stopping with pending write-backs"
+BUCKET_FAILS = (
+    f"{_WORK_FAILS}|; will retry|Still cannot|Write-back (failed|keeps failing)|Stopping with pending write-backs"
+    "|Tasks still running after the shutdown|Failed to read the (stored|distrust|cutoff)|Check access to the bucket"
+)
 BUCKET_IS_DAMAGED = f"{_WORK_FAILS}|in the bucket is (damaged|unreadable)|The bucket has lost objects|deleted by another program"
 
 

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from itertools import cycle
-from pathlib import Path
 from statistics import median
 
 from . import runner
@@ -33,14 +32,12 @@ class Layout:
 
 
 async def measure_sizes(run: Run) -> None:
-    binaries = {"0.6.0": Path(os.environ["BBB_OLD_BINARY"]), "this version": run.setup.binary}
-    for layout in (Layout(8), Layout(12), Layout(22), Layout(33), Layout(8, run.scaled(92))):
-        for title, binary in binaries.items():
-            async with started(Setup(binary, run.setup.folder / title), layout) as (cluster, client, workers):
-                idle_cores = await measure_idle(cluster)
-                await chain_s(client, workers, len(workers), 100)
-                took_s = await chain_s(client, [], run.scaled(LENGTH, least=3), 100)
-                run.report(f"{layout}, {title}", f"{took_s * 1000:.0f} ms", f"an idle member takes {idle_cores:.2%} of a core")
+    for layout in (Layout(4), Layout(8), Layout(12), Layout(22), Layout(33), Layout(8, run.scaled(92))):
+        async with started(run.setup, layout) as (cluster, client, workers):
+            idle_cores = await measure_idle(cluster)
+            await chain_s(client, workers, len(workers), 100)
+            took_s = await chain_s(client, [], run.scaled(LENGTH, least=3), 100)
+            run.report(str(layout), f"{took_s * 1000:.0f} ms", f"an idle member takes {idle_cores:.2%} of a core")
 
 
 async def measure_files(run: Run) -> None:

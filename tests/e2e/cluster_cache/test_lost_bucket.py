@@ -117,8 +117,10 @@ async def test_it_learns_from_a_peer_that_it_cannot_admit(cluster: Cluster, buck
     client = cluster.client(sick, ADMIN)
     await client.upload_inputs([kept, removed])
     await bucket.refuse(sick.name, 403)
-    paths = [await store_result(sick, name) for name in ("kept", "removed")]
+    await store_result(healthy, "removed")
     await healthy.stop()
+    # Nobody has a copy of these, so they stay pending.
+    paths = [await store_result(sick, name) for name in ("kept", "removed")]
     await healthy.start([sick])
     await command(healthy, "DELETE", "/access/tokens?name=ci/leaked")
 
@@ -131,10 +133,11 @@ async def test_it_learns_from_a_peer_that_it_cannot_admit(cluster: Cluster, buck
     async def is_uploaded() -> bool:
         return "\nbuildbuildbuild_write_back_pending 0\n" in await command(healthy, "GET", "/metrics")
 
-    # Both results are still pending on the sick node.
     assert "removed the entry" in await command(healthy, "DELETE", paths[1])
     await wait_until("the removal is in the bucket", is_uploaded, 60)
-    assert [await client.look_up(action) is not None for action in (kept, removed)] == [True, False]
+    # During an outage, a lookup that takes long is a miss.
+    await wait_until("the other result is served", lambda: client.look_up(kept), 120)
+    assert await client.look_up(removed) is None
 
 
 @pytest.mark.release

@@ -128,6 +128,12 @@ class Site:
         goal = self._changes + count
         await wait_until("the writers go on", lambda: self._changes >= goal, TIMEOUT_S)
 
+    async def until_calls_end(self) -> None:
+        """Waits for the writers' present calls."""
+        for entry in list(self._entries):
+            async with entry.lock:
+                pass
+
     async def _keep_writing(self, is_over: asyncio.Event) -> None:
         while not is_over.is_set():
             await asyncio.sleep(WRITER_PAUSE_S)

@@ -19,6 +19,7 @@ from .site import TIMEOUT_S, Site
 pytestmark = pytest.mark.release
 
 COUNT = 10
+DAMAGES_FILES = pytest.mark.warns("Deleted a damaged file|Dropped a pending write-back")
 
 
 def damage_queue(node: Node, change: Callable[[bytes], bytes]) -> None:
@@ -54,6 +55,7 @@ async def test_crash_of_all(site: Site) -> None:
     await verify_bucket(site)
 
 
+@DAMAGES_FILES
 async def test_power_loss_of_one_machine(site: Site) -> None:
     node, *_ = await site.add(3)
     async with site.bucket.refusing_packs():
@@ -65,6 +67,7 @@ async def test_power_loss_of_one_machine(site: Site) -> None:
     await verify_bucket(site)
 
 
+@DAMAGES_FILES
 async def test_bad_sectors_on_one_machine(site: Site) -> None:
     node, *_ = await site.add(3)
     async with site.bucket.refusing_packs():

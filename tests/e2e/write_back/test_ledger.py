@@ -20,6 +20,8 @@ LATEST = 16
 
 async def freeze(site: Site) -> None:
     node = site.take_out(random.choice(site.serving))
+    # A call to the frozen node would keep its entry from all writers.
+    await site.until_calls_end()
     with node.paused():
         await site.until_changed()
         if IS_LONG:
