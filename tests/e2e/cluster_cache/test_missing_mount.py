@@ -11,7 +11,7 @@ from lab.cluster import Cluster
 from lab.processes import mount_tmpfs, run
 
 
-async def test_a_node_starts_no_new_bucket_unless_told_to(cluster: Cluster, folder_bucket: Folder) -> None:
+async def test_a_node_uses_no_other_bucket_unless_told_to(cluster: Cluster, folder_bucket: Folder) -> None:
     node = await cluster.add_node(0)
     await node.stop()
     mount_tmpfs(folder_bucket.path)
@@ -29,6 +29,7 @@ async def test_a_node_starts_no_new_bucket_unless_told_to(cluster: Cluster, fold
     assert node.log().count("Starting a new bucket") == 1
 
     mount_tmpfs(folder_bucket.path)
+    await (await cluster.add_lone_node(0)).stop()
+    assert "and has another now" in (await node.refusal()).stderr
     Path(advice[1]).unlink()
     await node.start()
-    assert node.log().count("Starting a new bucket") == 2

@@ -164,13 +164,7 @@ impl Membership {
             peers,
         );
         if settings.bucket.as_ref().is_some_and(|bucket| bucket.write_back) {
-            if flags.autojoin_s3.is_some()
-                || !flags.join.is_empty()
-                || !flags.autojoin_udp.is_empty()
-            {
-                tier.hold_lookups();
-            }
-            peers.spawn_until_stop("pauses", Arc::clone(&tier).meet_after_pauses());
+            start_meetings(&tier, flags, peers);
         }
         Ok(Self {
             cluster,
@@ -380,4 +374,12 @@ impl PacketCipher for GossipEnvelope {
             }
         }
     }
+}
+
+/// Holds the node's lookups at its start if it looks for other nodes, and after each pause.
+fn start_meetings(tier: &Arc<PeerTier>, flags: &ClusterFlags, tasks: &TaskGroup) {
+    if flags.autojoin_s3.is_some() || !flags.join.is_empty() || !flags.autojoin_udp.is_empty() {
+        tier.hold_lookups();
+    }
+    tasks.spawn_until_stop("pauses", Arc::clone(tier).meet_after_pauses());
 }

@@ -74,8 +74,8 @@ fn repository(build: &Build) -> String {
     let mut repo = find(build, REPO);
     let server = find(build, SERVER);
     let on_github = build.environment.get("GITHUB_REPOSITORY");
-    // `GITHUB_REPOSITORY` is only `OWNER/NAME`, so the server's URL is prepended. Builds that
-    // earlier releases stored have that URL redacted.
+    // `GITHUB_REPOSITORY` is only `OWNER/NAME`, so the server's URL is prepended. A stored build
+    // may have that URL redacted.
     if on_github == Some(&repo) && !server.is_empty() && !server.starts_with(REDACTED) {
         repo = format!("{}/{repo}", server.trim_end_matches('/'));
     }

@@ -156,7 +156,7 @@ impl Tombstones {
             _ => return false,
         };
         let is_forgotten = |name: &str| {
-            // Rows of earlier releases can hold a name as Bazel sent it: UTF-8 read as Latin-1.
+            // A stored row can hold a name as Bazel sent it: UTF-8 read as Latin-1.
             let decoded = bbb_rows::spelling::decode_twice_encoded(name);
             let spellings = decoded.as_deref().into_iter().chain([name]);
             spellings

@@ -1,7 +1,7 @@
 //! Normalises user names, labels, repository URLs and branches, so that filters and groupings match
 //! however a client wrote them.
 //!
-//! The functions are applied when a row is made, and again when one of an earlier release is read.
+//! The functions are applied when a row is made, and again when a stored one is read.
 
 use std::borrow::Cow;
 

@@ -31,7 +31,7 @@ pub struct AssetRecord {
     pub expires: Option<SystemTime>,
     /// Whether the asset was pushed or fetched.
     pub origin: AssetSource,
-    /// The client that pushed or fetched the asset. Empty in the records of earlier releases.
+    /// The client that pushed or fetched the asset. A stored record may name none.
     pub writer: Provenance,
 }
 

@@ -25,10 +25,15 @@ use object_store::{
 pub(crate) use self::identity::FolderGone;
 use self::identity::FolderIdentity;
 
-/// Whether a node has started a bucket in `root`. The identity marker does not show that, because
-/// [`Folder::open`] creates it for `doctor` too. Blocks.
-pub fn holds_bucket(root: &std::path::Path) -> io::Result<bool> {
-    Ok(root.join("v1/meta/version").try_exists()? || root.join("v2").try_exists()?)
+/// The names that tell the bucket in `root` from another at that path. Empty unless a node has
+/// started a bucket there; [`Folder::open`] makes a name for `doctor` too. Blocks.
+pub fn bucket_names(root: &std::path::Path) -> io::Result<Vec<std::ffi::OsString>> {
+    let names = root.join(identity::FOLDER);
+    let has_bucket = root.join("v1/meta/version").try_exists()? || root.join("v2").try_exists()?;
+    if !(has_bucket && names.try_exists()?) {
+        return Ok(Vec::new());
+    }
+    names.read_dir()?.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 /// Warns about unsafe mount options and calls [`remove_leftovers`].

@@ -182,8 +182,8 @@ impl Sweep {
         self.lacks_space = context.settings.limit_bytes.is_some_and(|limit| peak_bytes > limit);
         let repacked = sparse.iter().filter(|_| self.lacks_space).map(|pack| pack.size_bytes);
         self.kept_bytes = Some(covered_bytes - repacked.sum::<u64>());
-        // Compact if packs are lost (older releases read no notices, and learn of the loss only
-        // this way), if expired entries take needed space, or if too few entries are current.
+        // Compact if packs are lost, if expired entries take needed space, or if too few entries
+        // are current.
         usage.must_compact |= has_lost
             || self.lacks_space && usage.expired > 0
             || usage.kept * 100

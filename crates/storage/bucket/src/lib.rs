@@ -34,7 +34,7 @@ mod tests;
 pub use bbb_bucket_client::{
     BucketError, BucketLocation, BucketSettings, BucketStats, Cloud, CloudVariable, LocationError,
     ObjectClients, RecentAttempts, S3_ENDPOINT_VARIABLES, aws_endpoint, aws_region,
-    folder::{holds_bucket, remove_leftovers},
+    folder::{bucket_names, remove_leftovers},
     peer_reads::BucketPeers,
 };
 pub use bbb_bucket_layout::{

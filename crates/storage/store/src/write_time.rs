@@ -21,7 +21,7 @@ use crate::ActionResult;
 /// node passes it on.
 const TYPE_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
 
-/// The write time in a stored result. The first release stored none.
+/// The write time in a stored result. It may have none.
 pub fn of(result: &ActionResult) -> Option<SystemTime> {
     let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
     let entry = entries.iter().find(|entry| entry.type_url == TYPE_URL)?;

@@ -219,8 +219,8 @@ fn has_ended(snapshot: &BuildSnapshot) -> bool {
     snapshot.build.complete || snapshot.silence >= ABANDONED_AFTER
 }
 
-/// The attempts that may lack rows, the latest last. Earlier releases did not number attempts, and
-/// kept the recording state of only the last one. Other unnumbered attempts are skipped, because
+/// The attempts that may lack rows, the latest last. Of stored attempts without a number, only the
+/// last has a recording state. Other unnumbered attempts are skipped, because
 /// their rows could be recorded twice.
 fn tracked_attempts(listings: Vec<StreamListing>) -> Vec<StreamTag> {
     let unnumbered = listings.iter().filter(|listing| listing.stream.earlier_attempts == 0).count();

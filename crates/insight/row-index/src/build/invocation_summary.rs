@@ -189,7 +189,7 @@ fn reported_totals(row: &InvocationRow) -> ActionTotals {
     }
 }
 
-/// Normalises the columns that earlier releases stored as the client sent them.
+/// Normalises the columns that a stored row may have as the client sent them.
 fn normalized(mut row: InvocationRow) -> InvocationRow {
     let InvocationRow { user_name, host, repo, branch, pattern, flags, .. } = &mut row;
     [user_name, host, repo, branch, pattern, flags].into_iter().for_each(spelling::repair_encoding);

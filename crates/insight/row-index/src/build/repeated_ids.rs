@@ -82,8 +82,7 @@ pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
     }
 }
 
-/// Normalises branch and repository in the test rows of earlier releases, so that they match their
-/// builds.
+/// Normalises branch and repository in stored test rows, so that they match their builds.
 pub(crate) fn normalize_test_rows(rows: &mut [AnyRow]) {
     for row in rows {
         // The rows are those of one batch, and so all of one table.

@@ -22,6 +22,8 @@ use std::{
 use object_store::Result;
 use uuid::Uuid;
 
+pub(super) const FOLDER: &str = "v1/meta/id";
+
 /// The folder is no longer the bucket that the node opened.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -58,7 +60,7 @@ impl FolderIdentity {
     /// Adopts the folder's marker or creates one. Nodes that start together may each create one;
     /// all are valid.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
-        let folder = root.join("v1/meta/id");
+        let folder = root.join(FOLDER);
         fs::create_dir_all(&folder)?;
         let marker = match fs::read_dir(&folder)?.next() {
             Some(entry) => entry?.path(),
