@@ -170,7 +170,8 @@ impl WriteBackNodes {
             let mut others = lock(&self.others);
             let room = room(&others);
             if let Some((_, known)) = others.iter_mut().find(|(id, _)| *id.name == *list.holder) {
-                known.mirror.add(list, room);
+                let other = lists.iter().find(|other| other.holder != list.holder);
+                known.mirror.add(list, other, room);
             }
         }
     }

@@ -101,8 +101,13 @@ impl WriteBackNodes {
         let (item, mut holders, mut others) =
             (Item::of(instance, kind, digest), Vec::new(), Vec::new());
         let unmirrored = self.visit_mirrors(view, |writer, mirror| match ask {
-            Ask::Holders => holders.extend(mirror.has(&item).then(|| Arc::clone(writer))),
-            Ask::All => others.push(Arc::clone(writer)),
+            Ask::Holders if !mirror.has(&item) => {}
+            // Any holder of a result may have a version that replaces those of the others. So only
+            // one whose twin is a member may be skipped.
+            Ask::Holders if kind == EntryKind::Blob || has_twin(view, mirror, &item) => {
+                holders.push(Arc::clone(writer));
+            }
+            Ask::Holders | Ask::All => others.push(Arc::clone(writer)),
         });
         others.extend(unmirrored);
         if holders.is_empty() && others.is_empty() {
@@ -112,10 +117,6 @@ impl WriteBackNodes {
         let keys = Arc::from([key(instance, kind, digest)]);
         let query =
             async |writer: Arc<WriterClient>| (writer.id().clone(), writer.query(&keys).await);
-        // Any holder of a result may have a version that replaces those of the others.
-        if kind == EntryKind::Result {
-            others.append(&mut holders);
-        }
         let holders = self.all_but_a_slow_last(holders.into_iter().map(&query).collect());
         let (holders, others) = futures::join!(holders, join_all(others.into_iter().map(&query)));
         for (id, response) in holders.into_iter().chain(others) {
@@ -180,7 +181,7 @@ impl WriteBackNodes {
         unmirrored
     }
 
-    /// Each blob is on two nodes, so a frozen one need not hold up the lookup, unless the other
+    /// Each entry is on two nodes, so a frozen one need not hold up the lookup, unless the other
     /// has failed.
     async fn all_but_a_slow_last(
         &self,
@@ -194,6 +195,10 @@ impl WriteBackNodes {
         responses.extend(last.await.unwrap_or_default());
         responses
     }
+}
+
+fn has_twin(view: &ClusterView, mirror: &Mirror, item: &Item) -> bool {
+    mirror.twin(item).is_some_and(|twin| view.members().iter().any(|it| it.id.name == *twin))
 }
 
 /// Asks a writer which of `blobs` are pending there, until it fails to answer.

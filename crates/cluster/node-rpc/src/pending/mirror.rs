@@ -4,7 +4,12 @@
 //! an entry after queueing it, so each entry is in the list or is announced. An entry that has been
 //! uploaded stays here until the next list, which is harmless because the bucket has it.
 
-use std::{collections::HashMap, ops::Range};
+use std::{
+    collections::{HashMap, HashSet},
+    mem,
+    ops::Range,
+    sync::Arc,
+};
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_store::EntryKind;
@@ -23,11 +28,18 @@ pub(super) struct Item {
 }
 
 pub(super) struct Mirror {
-    /// Each entry's size, and when this node last heard of it.
-    items: HashMap<[u8; KEY_BYTES], (u64, Instant)>,
+    items: HashMap<[u8; KEY_BYTES], Heard>,
     /// The last time at which this node may have missed an announcement.
     last_gap: Instant,
     complete_until: Instant,
+}
+
+/// What this node has last heard of an entry.
+struct Heard {
+    size_bytes: u64,
+    at: Instant,
+    /// Another node that was announced to have the same version of the entry.
+    twin: Option<Arc<str>>,
 }
 
 /// What became of a node's list of its pending entries.
@@ -77,22 +89,40 @@ impl Mirror {
 
     /// The size of the entry with this key, if there is one.
     pub(super) fn size_bytes(&self, key: &[u8; KEY_BYTES]) -> Option<u64> {
-        self.items.get(key).map(|(size_bytes, _)| *size_bytes)
+        self.items.get(key).map(|heard| heard.size_bytes)
     }
 
     pub(super) fn has(&self, item: &Item) -> bool {
         self.size_bytes(&item.key) == Some(item.size_bytes)
     }
 
+    /// The name of another node that has this node's version of the entry, if one is known.
+    pub(super) fn twin(&self, item: &Item) -> Option<&Arc<str>> {
+        self.items.get(&item.key)?.twin.as_ref()
+    }
+
     /// Adds announced entries, if there is `room` for that many. Otherwise the mirror becomes
-    /// incomplete.
-    pub(super) fn add(&mut self, list: &PendingList, room: usize) {
+    /// incomplete. `other` is the list of another holder in the same announcement.
+    pub(super) fn add(&mut self, list: &PendingList, other: Option<&PendingList>, room: usize) {
+        let name: Option<Arc<str>> = other.map(|other| other.holder.as_str().into());
+        let shared: HashSet<&[u8; KEY_BYTES]> =
+            other.into_iter().flat_map(|other| other.keys.as_chunks().0).collect();
+        self.insert(list, room, |key| name.clone().filter(|_| shared.contains(key)));
+    }
+
+    fn insert(
+        &mut self,
+        list: &PendingList,
+        room: usize,
+        twin_of: impl Fn(&[u8; KEY_BYTES]) -> Option<Arc<str>>,
+    ) {
         if list.sizes_bytes.len() > room {
             return self.note_gap();
         }
-        let (now, (keys, _)) = (Instant::now(), list.keys.as_chunks());
-        self.items
-            .extend(keys.iter().zip(&list.sizes_bytes).map(|(key, size)| (*key, (*size, now))));
+        let (at, (keys, _)) = (Instant::now(), list.keys.as_chunks());
+        for (key, &size_bytes) in keys.iter().zip(&list.sizes_bytes) {
+            self.items.insert(*key, Heard { size_bytes, at, twin: twin_of(key) });
+        }
     }
 
     /// Replaces what was known before `subscribed` began with a list of the whole queue.
@@ -106,10 +136,14 @@ impl Mirror {
             return Listing::Outdated;
         }
         let capacity = room + self.len();
-        self.items.retain(|_, (_, heard)| *heard >= subscribed.start);
-        self.items.shrink_to_fit();
+        let (recent, older): (HashMap<_, _>, HashMap<_, _>) =
+            mem::take(&mut self.items).into_iter().partition(|(_, it)| it.at >= subscribed.start);
+        // Unless every announcement has arrived, the list may have a later version of an entry.
+        let was_complete = self.is_complete();
         self.complete_until = subscribed.end;
-        self.add(list, capacity - self.len());
+        let twin_of = |key: &_| older.get(key).filter(|_| was_complete)?.twin.clone();
+        self.insert(list, capacity - recent.len(), twin_of);
+        self.items.extend(recent);
         Listing::Taken
     }
 
@@ -145,9 +179,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_list_replaces_all_but_the_announcements_that_have_overtaken_it() {
         let mut mirror = Mirror::new();
-        mirror.add(&list(&[1, 2]), 10);
+        mirror.add(&list(&[1, 2]), None, 10);
         let subscribed = subscribe().await;
-        mirror.add(&list(&[3]), 10);
+        mirror.add(&list(&[3]), None, 10);
         assert!(!mirror.is_complete());
         assert_eq!(mirror.renew(&list(&[2, 4]), subscribed, 10), Listing::Taken);
         assert_eq!([1, 2, 3, 4].map(|it| mirror.has(&item(it))), [false, true, true, true]);
@@ -171,7 +205,7 @@ mod tests {
         mirror.renew(&list(&[1, 2]), subscribe().await, 2);
         mirror.renew(&list(&[3, 4]), subscribe().await, 0);
         assert!(mirror.is_complete());
-        mirror.add(&list(&[5]), 0);
+        mirror.add(&list(&[5]), None, 0);
         assert!(!mirror.is_complete());
         mirror.renew(&list(&[3, 4, 5]), subscribe().await, 2);
         assert!(!mirror.is_complete());
