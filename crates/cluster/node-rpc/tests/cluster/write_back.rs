@@ -184,7 +184,8 @@ async fn pending_entries_are_found_while_owners_change() {
     rig.see("d", &["b", "c"]);
     rig.see("c", &["a", "b", "d"]);
     rig.kill("b");
-    for name in ["c", "d"] {
+    // "d" comes first, because it asks a writer that is no member only for some seconds.
+    for name in ["d", "c"] {
         assert_serves(rig.node(name), &blobs).await;
         for (action, _) in &blobs {
             assert_eq!(exit_code(rig.node(name), *action).await, Some(1));
