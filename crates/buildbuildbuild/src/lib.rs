@@ -16,4 +16,5 @@ mod health;
 pub mod node;
 mod operator;
 pub mod process;
+mod roster;
 mod sandbox;

@@ -1,0 +1,29 @@
+//! The roster: the machines that a cluster should have. `deploy` puts it on each node, and the
+//! nodes compare it with the members that they find.
+
+use serde::{Deserialize, Serialize};
+
+/// Where `deploy` puts the roster, as JSON.
+pub(crate) const FILE: &str = "/etc/buildbuildbuild/roster";
+
+/// The machines as of one run of `deploy`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Roster {
+    /// Counts the runs of `deploy` that have changed something. The machine that has this file has
+    /// the settings of that run.
+    pub(crate) deploy: u64,
+    pub(crate) machines: Vec<RosterEntry>,
+}
+
+/// A machine that should be in the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RosterEntry {
+    /// As the operator names it to `deploy`.
+    pub(crate) host: String,
+    /// Its `--node_name`. `None` until its node or worker has first started.
+    pub(crate) name: Option<String>,
+    /// Whether it runs an external worker, which is no member.
+    pub(crate) is_worker: bool,
+    /// Whether `deploy --skip` has left it with earlier settings.
+    pub(crate) is_skipped: bool,
+}
