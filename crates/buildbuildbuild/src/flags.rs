@@ -46,6 +46,7 @@ pub(crate) use cache_size::free_bytes;
 pub use cache_size::remember_default_cache_size;
 pub use cluster::ClusterFlags;
 pub use error::FlagError;
+pub(crate) use events::DEFAULT_BES_KEEP;
 pub use events::EventFlags;
 pub use fetch::FetchFlags;
 pub use images::ImageFlags;
@@ -54,12 +55,15 @@ pub use print::describe;
 pub(crate) use print::without_secret;
 pub use raw::Flags;
 pub(crate) use service::ServiceNeeds;
+pub(crate) use settings::durations::DEFAULT_INSIGHT_KEEP;
 pub use settings::{LogFormat, Settings};
 pub use sources::{Environment, Sources};
 pub(crate) use sources::{
     Origin, RawSetting, is_library_variable, read_bytes, read_text, variable_of,
 };
+pub(crate) use subcommand::WORKER_FLAGS;
 pub use subcommand::{BucketAction, BucketArgs, DeployArgs, DoctorArgs, InitArgs, Subcommand};
 pub use units::format_duration;
+pub(crate) use units::parse_bytes;
 pub use values::RequiredHeader;
 pub use web_ui::{WebUiFlags, WebUiMode};

@@ -85,7 +85,7 @@ fn run_node(flags: &Flags) -> anyhow::Result<()> {
     }
     start_log(&settings)?;
     process::conceal_secrets(flags);
-    block_on(node::run(settings))
+    block_on(process::late_address::supervise(flags, settings, node::run))
 }
 
 fn run_worker(flags: &Flags, server: ServerArgs) -> anyhow::Result<()> {

@@ -1,6 +1,7 @@
 //! Housekeeping for the node's own process: hides secrets from `/proc`, reads CPU and memory usage
 //! for metrics, and returns freed memory to the kernel.
 
+pub mod late_address;
 pub mod log_filter;
 pub mod log_writer;
 pub(crate) mod open_files;

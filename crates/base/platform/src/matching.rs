@@ -24,7 +24,7 @@ const NO_NETWORK: &str = "is forbidden on workers that have --platform=network=o
 
 const NO_ENTRYPOINT: &str = "needs a worker that can run images";
 const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
-const NO_SECRETS: &str = "stands for env-secrets, for which an external worker needs secrets = true in its rule of the policy";
+const NO_SECRETS: &str = "stands for env-secrets or the command run, for which an external worker needs secrets = true in its rule of the policy";
 const NO_RUNNERS: &str =
     "stands for the command run, which needs a worker of release 0.7.0 or later with the sandbox";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";

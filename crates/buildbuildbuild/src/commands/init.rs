@@ -235,9 +235,10 @@ fn refuse_existing<'a>(dir: &Path, names: impl Iterator<Item = &'a str>) -> anyh
     Ok(())
 }
 
-/// Writes a file in one step. Only its owner can read it.
+/// Writes a file in one step, also through a link. Only its owner can read it.
 pub(super) fn replace_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let write = || {
+        let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let mut file = tempfile::NamedTempFile::new_in(path.parent().context("it has no folder")?)?;
         file.write_all(bytes)?;
         anyhow::Ok(file.persist(path).map(drop)?)
@@ -253,7 +254,6 @@ fn with_init_defaults(
     own_files: &[(&str, &str)],
 ) -> anyhow::Result<Sources> {
     let has = |names: &[&str]| names.iter().any(|name| sources.find(name).is_some());
-    let secret = || URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let is_cluster = has(&["bucket"]);
     let additions = [
         (!has(&["worker_slots"]), "worker_slots", "auto".to_owned()),
@@ -263,9 +263,9 @@ fn with_init_defaults(
         (
             !has(&["required_header", "tls_client_ca"]),
             "required_header",
-            format!("x-build-key={}", secret()),
+            format!("x-build-key={}", new_secret()),
         ),
-        (is_cluster && !has(&["secret_key", "secret_key_file"]), "secret_key", secret()),
+        (is_cluster && !has(&["secret_key", "secret_key_file"]), "secret_key", new_secret()),
         // Discover nodes through the bucket, because the default UDP broadcasts do not cross
         // subnets, and clouds drop them.
         (is_cluster && !has(&["join", "autojoin_s3"]), "autojoin_s3", "members".to_owned()),
@@ -290,6 +290,10 @@ fn with_init_defaults(
         setting.value = absolute(setting)?;
     }
     Ok(sources)
+}
+
+pub(super) fn new_secret() -> String {
+    URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
 }
 
 fn absolute(RawSetting { name, value, .. }: &RawSetting) -> anyhow::Result<String> {
@@ -352,6 +356,10 @@ pub(super) fn variables<'a>(settings: impl Iterator<Item = &'a RawSetting>) -> V
 }
 
 impl Variable {
+    pub(super) fn new(name: &str, value: &str) -> Self {
+        Self { name: name.to_owned(), value: value.to_owned(), line: None }
+    }
+
     pub(super) fn of_library(RawSetting { name, value, origin }: &RawSetting) -> Self {
         let line = if let Origin::File { line, .. } = origin { Some(*line) } else { None };
         Self { name: name.clone(), value: value.clone(), line }

@@ -11,7 +11,7 @@ use super::{
     values::{Zero, parse_timeout},
 };
 
-const DEFAULT_KEEP: Duration = Duration::from_secs(30 * 86_400);
+pub(crate) const DEFAULT_BES_KEEP: Duration = Duration::from_secs(30 * 86_400);
 
 /// The settings for build events.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl EventFlags {
             keep: parse_timeout(
                 "bes_keep",
                 flags.bes_keep.as_deref(),
-                DEFAULT_KEEP,
+                DEFAULT_BES_KEEP,
                 Zero::Refused,
             )?,
             redact: flags

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// The folders, devices, privileges and time that the service needs.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ServiceNeeds {
     /// `None` for the unit's own state directory.
     pub(crate) cache_dir: Option<PathBuf>,

@@ -23,7 +23,7 @@ Examples:
   buildbuildbuild deploy --remove node2";
 
 /// The flags of a node that `worker` takes.
-pub(super) const WORKER_FLAGS: [&str; 26] = [
+pub(crate) const WORKER_FLAGS: [&str; 26] = [
     "cache_dir",
     "cache_size",
     "config",
@@ -129,9 +129,21 @@ pub struct DeployArgs {
     /// The folder that init has written
     #[arg(long, value_name = "DIR", default_value = CLUSTER_FOLDER)]
     pub(crate) dir: PathBuf,
+    /// Add these machines as external workers, which get a token but no key of the cluster
+    #[arg(long, value_name = "[USER@]HOST[=SLOTS]", num_args = 1.., value_delimiter = ',')]
+    pub(crate) worker: Vec<ListedMachine>,
     /// Drain these machines, and delete their secrets
     #[arg(long, value_name = "HOST", num_args = 1.., value_delimiter = ',')]
     pub(crate) remove: Vec<ListedMachine>,
+    /// Leave out these machines this time, for example because they are down
+    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    pub(crate) skip: Vec<ListedMachine>,
+    /// Also replace the cluster key and the administrator's secret
+    #[arg(long, conflicts_with_all = ["dry_run"])]
+    pub(crate) rotate: bool,
+    /// Go on although the clients then need a new CA, name or port
+    #[arg(long)]
+    pub(crate) switch: bool,
     /// The program to install, such as that of the last release [default: this program]
     #[arg(long, value_name = "FILE")]
     pub(crate) binary: Option<PathBuf>,
@@ -139,10 +151,10 @@ pub struct DeployArgs {
     #[arg(long = "dry_run")]
     pub(crate) dry_run: bool,
     /// Install on this machine alone, without ssh
-    #[arg(long, conflicts_with_all = ["machines", "remove"])]
+    #[arg(long, conflicts_with_all = ["machines", "worker", "remove", "skip"])]
     pub(crate) here: bool,
-    /// Only rebuild a lost folder from this machine
-    #[arg(long, value_name = "HOST", conflicts_with_all = ["machines", "remove", "binary", "dry_run", "here"])]
+    /// Only refresh the folder from this node, or rebuild a lost one
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["machines", "worker", "remove", "skip", "rotate", "switch", "binary", "dry_run", "here"])]
     pub(crate) recover: Option<ListedMachine>,
 }
 

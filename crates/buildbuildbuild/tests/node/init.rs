@@ -176,7 +176,7 @@ fn names_and_authorities_that_clients_would_refuse_are_errors() {
     let (_, text) = init(&["--dir=a", "--renew", "--tls_names=b"]);
     assert!(text.contains(" for *.example, 127.0.0.1, ::1, a.example, b, localhost.\n"), "{text}");
     fs::copy(folder.path().join("b/ca.key"), folder.path().join("a/ca.key")).unwrap();
-    assert!(init(&["--dir=a", "--renew"]).1.contains("not a CA that init has made"));
+    assert!(init(&["--dir=a", "--renew"]).1.contains("is not the key of the CA"));
 }
 
 #[test]

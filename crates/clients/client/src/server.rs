@@ -217,6 +217,11 @@ impl ServerArgs {
         self.server.is_some()
     }
 
+    /// The file of `--tls_certificate`.
+    pub fn authorities_file(&self) -> Option<&Path> {
+        self.tls.tls_certificate.as_deref()
+    }
+
     /// The file of `--tls_client_key`.
     pub fn client_key(&self) -> Option<&Path> {
         self.tls.tls_client_key.as_deref()

@@ -87,6 +87,28 @@ pub(crate) async fn run(Args { action }: Args) -> anyhow::Result<String> {
     }
 }
 
+impl ServerArgs {
+    /// Makes a token that works until it is revoked.
+    ///
+    /// # Errors
+    /// If the node cannot be reached or refuses.
+    pub async fn create_token(&self, name: &str) -> anyhow::Result<String> {
+        Ok(change(Method::PUT, name.to_owned(), None, self).await?.trim().to_owned())
+    }
+
+    /// Revokes all tokens with this name, if there are any.
+    ///
+    /// # Errors
+    /// If the node cannot be reached or refuses.
+    pub async fn revoke_tokens(&self, name: &str) -> anyhow::Result<()> {
+        let list: TokenList = serde_json::from_str(&self.connect().await?.get_text(PATH).await?)?;
+        if list.tokens.iter().any(|token| token.identity.strip_prefix("token:") == Some(name)) {
+            change(Method::DELETE, name.to_owned(), None, self).await?;
+        }
+        Ok(())
+    }
+}
+
 async fn change(
     method: Method,
     name: String,

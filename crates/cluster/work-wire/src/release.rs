@@ -9,6 +9,12 @@ pub fn is_too_old(version: &str) -> bool {
     Version::parse(version).is_ok_and(|version| version < OLDEST)
 }
 
+/// Whether `version` names an earlier release than `other`. The commit does not count.
+pub fn is_older(version: &str, other: &str) -> bool {
+    let both = Version::parse(version).ok().zip(Version::parse(other).ok());
+    both.is_some_and(|(version, other)| version.cmp_precedence(&other).is_lt())
+}
+
 /// The line that refuses a node of such a release.
 pub fn node_refusal(name: &str, version: &str) -> String {
     format!(
@@ -34,5 +40,6 @@ mod tests {
         for version in ["0.6.0", "0.6.0+044be66f", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
             assert!(!is_too_old(version), "{version}");
         }
+        assert!(is_older("0.9.0+f", "0.10.0+a") && !is_older("0.7.0+a", "0.7.0+f"));
     }
 }

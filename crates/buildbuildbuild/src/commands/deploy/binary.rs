@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
+use bbb_work_wire::release;
 
 /// The values of `e_machine` in an ELF header, with the names that `uname -m` prints.
 const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
@@ -14,6 +15,8 @@ pub(super) struct Binary {
     pub(super) checksum: String,
     /// `None` for an architecture that no release has.
     architecture: Option<&'static str>,
+    /// Whether `--binary` has chosen it.
+    is_named: bool,
 }
 
 impl Binary {
@@ -30,7 +33,30 @@ impl Binary {
             path,
             checksum: Digest::of(Function::Sha256, &bytes).hex().to_string(),
             architecture: known.map(|(_, name)| *name),
+            is_named: named.is_some(),
         })
+    }
+
+    /// Refuses a rollback that is too far, or that nobody has asked for. `replaced` is the version
+    /// that the machine has, unless it keeps its binary.
+    pub(super) fn check_version(
+        &self,
+        version: &str,
+        replaced: Option<&str>,
+    ) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            !release::is_too_old(version),
+            "{version} is older than the last release: it would accept some revoked tokens again, \
+             and the other nodes would refuse it"
+        );
+        if let Some(old) = replaced.filter(|old| !self.is_named && release::is_older(version, old))
+        {
+            anyhow::bail!(
+                "it has {old}, and this program is {version}; upgrade this program, or name it with \
+                 --binary to go back"
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn check_runs_on(&self, architecture: &str) -> anyhow::Result<()> {

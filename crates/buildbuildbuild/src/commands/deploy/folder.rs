@@ -1,5 +1,7 @@
 //! The folder of `init`, as `deploy` reads and updates it.
 
+mod edits;
+
 use std::{
     collections::BTreeMap,
     fs::{self, File},
@@ -8,15 +10,19 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_textfile::Assignment;
-use serde::{Deserialize, Serialize};
 
-use super::machines::{self, MachineList};
+use super::{
+    history::{Contents, History, Record},
+    machines::{ListedMachine, MachineList, NODES, WORKERS},
+};
 use crate::{
     commands::init::{
         ADMIN_FILE, FILE_FLAGS, SETTINGS, THIS_MACHINE, Variable,
         certificates::{self, CA, CERTIFICATE, Renewal},
         derived::{MARK, METRICS_TOKEN, Site, UNIT},
-        hide_from_git, names_a_file, replace_private, service, variables,
+        hide_from_git, names_a_file, replace_private,
+        service::{self, STATE_DIRECTORY},
+        variables,
     },
     flags::{self, CommandLine, Environment, Flags, ServiceNeeds, read_bytes, read_text},
 };
@@ -30,23 +36,18 @@ pub(super) struct Folder {
     pub(super) variables: Vec<Variable>,
     /// The content of each file that a variable names, by the name of its copy on the machines.
     pub(super) files: BTreeMap<String, Vec<u8>>,
+    /// Where those files are.
+    pub(super) paths: BTreeMap<String, PathBuf>,
+    /// The nodes.
     pub(super) machines: MachineList,
-    /// The address that clients use, as `admin.env` has it.
+    pub(super) workers: MachineList,
+    /// The address that clients use, as `admin.env` is to have it.
     pub(super) server: Option<String>,
-    /// The nodes' next certificate, which is not saved yet.
-    renewed: Option<String>,
+    pub(super) history: History,
+    /// The files that have changed, and are not saved yet.
+    edited: Vec<(PathBuf, String)>,
     /// Keeps a second `deploy` out.
     _lock: File,
-}
-
-/// What each machine keeps besides its settings, so that a lost folder can be rebuilt from it.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Record {
-    pub(super) machines: String,
-    /// `BBB_WORKER_SLOTS` of the folder, which a machine's own number replaces in its settings.
-    pub(super) slots: Option<String>,
-    pub(super) server: Option<String>,
-    pub(super) ca: Option<String>,
 }
 
 impl Folder {
@@ -65,36 +66,63 @@ impl Folder {
         let given = sources.flag_values.iter().filter(|setting| setting.name != "config");
         let mut variables = variables(given);
         variables.extend(sources.library_variables.iter().map(Variable::of_library));
-        let mut files = BTreeMap::new();
+        let (mut files, mut paths) = (BTreeMap::new(), BTreeMap::new());
         for Variable { name, value, .. } in &variables {
             let copy = copy_name(name);
             let is_file =
                 FILE_FLAGS.contains(&&*copy) || !name.starts_with("BBB_") && names_a_file(name);
             if let Some(path) = find_file(dir, value).filter(|_| is_file) {
                 let failure = |why| anyhow::anyhow!("{name}: {} {why}", path.display());
-                files.insert(copy, read_bytes(&path).map_err(failure)?);
+                files.insert(copy.clone(), read_bytes(&path).map_err(failure)?);
+                paths.insert(copy, path);
             }
         }
-        let list = dir.join(machines::FILE);
-        let machines = match read_text(&list) {
-            Ok(text) => text.parse().with_context(|| list.display().to_string())?,
-            Err(_) if !list.exists() => MachineList::default(),
-            Err(why) => anyhow::bail!("{} {why}", list.display()),
-        };
-        let admin = read_text(dir.join(ADMIN_FILE)).unwrap_or_default();
-        let server = bbb_textfile::assignments(&admin).filter(|it| it.name == "BBB_SERVER").last();
         Ok(Self {
             dir: dir.to_owned(),
             needs: ServiceNeeds::of(&flags)?,
-            server: server.and_then(|it| it.value).map(str::to_owned),
+            server: read_server(dir),
+            machines: read_list(&dir.join(NODES))?,
+            workers: read_list(&dir.join(WORKERS))?,
+            history: History::read(dir)?,
             settings_file,
             flags,
             variables,
             files,
-            machines,
-            renewed: None,
+            paths,
+            edited: Vec::new(),
             _lock: lock,
         })
+    }
+
+    /// All machines, each with whether it is an external worker.
+    pub(super) fn listed(&self) -> impl Iterator<Item = (&ListedMachine, bool)> {
+        let nodes = self.machines.0.iter().map(|machine| (machine, false));
+        nodes.chain(self.workers.0.iter().map(|machine| (machine, true)))
+    }
+
+    pub(super) fn find(&self, host: &str) -> Option<(&ListedMachine, bool)> {
+        self.listed().find(|(machine, _)| machine.is(host))
+    }
+
+    pub(super) fn values(&self) -> BTreeMap<String, String> {
+        self.variables.iter().map(|it| (it.name.clone(), it.value.clone())).collect()
+    }
+
+    pub(super) fn cache_dir(&self) -> String {
+        let named = self.needs.cache_dir.as_ref();
+        named.map_or(STATE_DIRECTORY.to_owned(), |path| path.to_string_lossy().into_owned())
+    }
+
+    /// A worker does not see the bucket.
+    pub(super) fn needs_of(&self, is_worker: bool) -> ServiceNeeds {
+        let bucket_folder = self.needs.bucket_folder.clone().filter(|_| !is_worker);
+        ServiceNeeds { bucket_folder, ..self.needs.clone() }
+    }
+
+    /// Changes the file whose copy has this name. [`Self::save`] writes it.
+    pub(super) fn edit_file(&mut self, name: &str, text: String) {
+        self.files.insert(name.to_owned(), text.clone().into_bytes());
+        self.edited.extend(self.paths.get(name).map(|path| (path.clone(), text)));
     }
 
     /// The host of the clients' address.
@@ -115,48 +143,61 @@ impl Folder {
             Renewal::NotDue => None,
             Renewal::Impossible(why) => Some(why),
             Renewal::Issued { certificate, report } => {
-                self.files.insert("tls_cert".to_owned(), certificate.clone().into_bytes());
-                self.renewed = Some(certificate);
+                self.edit_file("tls_cert", certificate);
                 Some(report)
             }
         })
     }
 
     /// The unit for a machine whose binary is `program`.
-    pub(super) fn unit(&self, program: &str) -> anyhow::Result<String> {
-        let (_, derived) = self.derived_files()?.swap_remove(0);
-        let text = self.own_version(UNIT).unwrap_or(derived);
-        Ok(service::with_program(&text, Path::new(program)))
+    pub(super) fn unit(&self, program: &str, is_worker: bool) -> String {
+        let program = Path::new(program);
+        match self.own_version(UNIT) {
+            Some(own) => service::with_program(&own, program),
+            None => service::unit(program, &self.needs_of(is_worker)),
+        }
     }
 
-    pub(super) fn record(&self) -> anyhow::Result<Vec<u8>> {
-        Ok(serde_json::to_vec(&Record {
+    pub(super) fn record(&self) -> Record {
+        Record {
             machines: self.machines.to_string(),
+            workers: self.workers.to_string(),
             slots: self.flags.worker_slots.clone(),
             server: self.server.clone(),
             ca: read_text(self.dir.join(CA)).ok(),
-        })?)
+            unit: self.own_version(UNIT),
+            deploys: self.history.ids(),
+        }
     }
 
-    /// Replaces the clients' address in the files that have it.
-    pub(super) fn move_clients(&self, old: &str, new: &str) -> anyhow::Result<()> {
-        for name in [ADMIN_FILE, "bazelrc"] {
-            if let Ok(text) = read_text(self.dir.join(name)) {
-                self.write(name, &text.replace(&format!("://{old}"), &format!("://{new}")))?;
+    pub(super) fn contents(&self) -> anyhow::Result<Contents> {
+        Contents::new(self.values(), &self.files, &self.record())
+    }
+
+    /// Saves the machines, the clients' address and the history.
+    pub(super) fn save_machines(&self) -> anyhow::Result<()> {
+        for (name, list) in [(NODES, &self.machines), (WORKERS, &self.workers)] {
+            if read_list(&self.dir.join(name)).ok().as_ref() != Some(list) {
+                self.write(name, &list.to_string())?;
             }
         }
-        Ok(())
+        let (old, new) = (read_server(&self.dir), &self.server);
+        if let Some((old, new)) = old.as_ref().zip(new.as_ref()).filter(|(old, new)| old != new) {
+            // The links to the web UI have another scheme.
+            let [old, new] = [old, new].map(|url| &url[url.find("://").unwrap_or(0)..]);
+            for name in [ADMIN_FILE, "bazelrc"] {
+                if let Ok(text) = read_text(self.dir.join(name)) {
+                    self.write(name, &text.replace(old, new))?;
+                }
+            }
+        }
+        self.history.save(&self.dir)
     }
 
-    /// Saves the machines and the certificate, and brings the derived files up to date.
+    /// Saves all changes, and brings the derived files up to date.
     pub(super) fn save(&self) -> anyhow::Result<()> {
-        let saved = read_text(self.dir.join(machines::FILE)).unwrap_or_default();
-        if saved.parse::<MachineList>().ok().as_ref() != Some(&self.machines) {
-            self.write(machines::FILE, &self.machines.to_string())?;
-        }
-        if let Some(certificate) = &self.renewed {
-            self.write(CERTIFICATE, certificate)?;
-        }
+        self.edited.iter().try_for_each(|(path, text)| replace_private(path, text.as_bytes()))?;
+        self.save_machines()?;
         self.follow_move()?;
         if !self.dir.join(METRICS_TOKEN).exists() {
             self.write(METRICS_TOKEN, "")?;
@@ -180,7 +221,6 @@ impl Folder {
         old.map_or(Ok(()), |old| self.write(ADMIN_FILE, &text.replace(old, &new.to_string_lossy())))
     }
 
-    /// The unit comes first.
     fn derived_files(&self) -> anyhow::Result<Vec<(&'static str, String)>> {
         let hosts = self.machines.0.iter().map(|machine| machine.host.clone()).collect();
         let tls_name = self.client_host().filter(|_| self.has_own_ca());
@@ -209,6 +249,20 @@ impl Folder {
 /// The name below which the machines keep the file of a variable.
 pub(super) fn copy_name(variable: &str) -> String {
     variable.trim_start_matches("BBB_").to_lowercase()
+}
+
+fn read_list(path: &Path) -> anyhow::Result<MachineList> {
+    match read_text(path) {
+        Ok(text) => text.parse().with_context(|| path.display().to_string()),
+        Err(_) if !path.exists() => Ok(MachineList::default()),
+        Err(why) => anyhow::bail!("{} {why}", path.display()),
+    }
+}
+
+fn read_server(dir: &Path) -> Option<String> {
+    let admin = read_text(dir.join(ADMIN_FILE)).ok()?;
+    let server = bbb_textfile::assignments(&admin).filter(|it| it.name == "BBB_SERVER").last();
+    server?.value.map(str::to_owned)
 }
 
 /// Refuses a folder in which edits to another file of settings would be ignored.

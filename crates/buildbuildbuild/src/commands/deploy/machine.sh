@@ -1,7 +1,7 @@
 # shellcheck shell=sh
 # The steps that `deploy` runs on a machine, as root. It sends this file and a call to `sh`, and makes all decisions itself.
-# Paths and marks are named once, in host.rs, which sets these variables:
-# shellcheck disable=SC2154 # settings, files, home, state and status_mark
+# Paths and marks are named once, in session.rs, which sets these variables:
+# shellcheck disable=SC2154 # settings, files, home, state, roster and status_mark
 set -eu
 umask 022
 PATH=$PATH:/usr/sbin:/sbin
@@ -33,7 +33,9 @@ inspect() {
     echo running
     program=/proc/$(property MainPID)/exe
     case $(readlink "$program") in *' (deleted)') echo outdated ;; esac
-    env -i HOME="$home" "$program" --config="$settings" --print_config 2>/dev/null | sed 's/^/config /'
+    cache=$home
+    ! grep -qs '^BBB_CACHE_DIR=.' "$settings" || cache=
+    env -i HOME="$home" BBB_CACHE_DIR="$cache" "$program" --config="$settings" --print_config 2>/dev/null | sed 's/^/config /'
   fi
   echo "version $("$program" --version 2>/dev/null)"
   encoded settings "$settings"
@@ -42,6 +44,18 @@ inspect() {
   for file in "$files"/*; do
     case ${file##*/} in *[!a-z0-9_]*) ;; *) encoded "file ${file##*/}" "$file" ;; esac
   done
+}
+
+# hold OPERATOR: takes the lock and inspects. Then it prints a line each second, until the connection ends and frees the lock.
+hold() {
+  # Containers may share /run.
+  lock=/run/$name-deploy-$(stat -c %i /etc).lock
+  umask 077
+  exec 9>>"$lock"
+  if flock --wait 5 9; then echo "$1" >"$lock"; else echo "holder $(cat "$lock")"; fi
+  inspect
+  echo holding
+  while echo; do sleep 1 9>&-; done
 }
 
 # Empties the folder of what is being checked. The program and the other files follow.
@@ -115,7 +129,15 @@ update() {
   put 600 "$next/record" "$state/record"
 }
 
-# with_status COMMAND...: meanwhile prints what the stopping node waits for. The lines also keep the connection of ssh alive.
+# Replaces the roster, which the node reads again by itself.
+publish() {
+  mkdir -p "$state"
+  base64 -d >"$state/roster"
+  put 640 "$state/roster" "$roster"
+  rm "$state/roster"
+}
+
+# with_status COMMAND...: meanwhile prints what the stopping node waits for.
 with_status() {
   while sleep 1 >/dev/null; do echo "$status_mark$(property StatusText)"; done 2>/dev/null &
   code=0

@@ -1,10 +1,11 @@
-//! The file `machines` of a cluster's folder, and the arguments of `deploy` that change it. Both
-//! write a machine as `[USER@]HOST[=SLOTS]`.
+//! The files `machines` and `workers` of a cluster's folder, and the arguments of `deploy` that
+//! change them. All write a machine as `[USER@]HOST[=SLOTS]`.
 
 use std::{fmt, str::FromStr};
 
-pub(super) const FILE: &str = "machines";
-const HEADER: &str = "# The machines of the cluster, as ssh names them. =SLOTS replaces BBB_WORKER_SLOTS for one.\n\
+pub(super) const NODES: &str = "machines";
+pub(super) const WORKERS: &str = "workers";
+const HEADER: &str = "# Machines of the cluster, as ssh names them. =SLOTS replaces BBB_WORKER_SLOTS for one.\n\
      # To take a machine out, run deploy --remove HOST.\n";
 
 /// A machine of the cluster.
@@ -72,6 +73,16 @@ impl MachineList {
             }
             None => self.0.push(new),
         }
+    }
+
+    pub(super) fn remove(&mut self, host: &str) -> Option<ListedMachine> {
+        Some(self.0.remove(self.0.iter().position(|machine| machine.is(host))?))
+    }
+
+    /// The machines that `other` lacks come last.
+    pub(super) fn sort_like(&mut self, other: &Self) {
+        let place = |own: &ListedMachine| other.0.iter().position(|it| it.is(&own.host));
+        self.0.sort_by_key(|own| place(own).unwrap_or(usize::MAX));
     }
 
     pub(super) fn find(&self, host: &str) -> Option<&ListedMachine> {

@@ -7,186 +7,184 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Context as _;
-use serde::Deserialize;
+use bbb_client::print;
 
 use super::{
     binary::Binary,
+    diagnosis::{Diagnosis, Expected},
     folder::Folder,
-    host::{Host, Installed, STAGE, STAGED_PROGRAM, version_in},
+    installed::{Installed, version_in},
+    machines::ListedMachine,
     plan::{Plan, Step},
+    session::{STAGE, STAGED_PROGRAM, Session},
+    worker,
 };
 use crate::commands::init::service::STATE_DIRECTORY;
 
 /// How long a started node may take to become a healthy member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The warnings of other checks depend on the unit, outside of which `doctor` runs.
-const SHOWN_WARNINGS: [&str; 5] = ["settings", "bucket", "clock", "tls", "access"];
+/// How often the operator is told what a started node still lacks.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// The warnings of these checks depend on the unit, so only those beside the running node count.
+const CHECKS_OF_THE_UNIT: [&str; 3] = ["kernel", "disk", "sandbox"];
 
-/// A machine with its plan.
-pub(super) struct Node {
-    pub(super) host: Host,
+/// A machine that has answered.
+pub(super) struct Reached {
+    pub(super) session: Session,
+    /// `None` with `--here`.
+    pub(super) listed: Option<ListedMachine>,
+    /// Whether the folder lists it as an external worker.
+    pub(super) is_worker: bool,
     pub(super) installed: Installed,
+}
+
+/// A node or an external worker, with its plan.
+pub(super) struct Node {
+    pub(super) machine: Reached,
     pub(super) plan: Plan,
-}
-
-/// The outcome of a check that has passed.
-pub(super) struct Checked {
-    pub(super) version: String,
-    pub(super) warnings: Vec<String>,
-    /// The critical findings that the cluster has already. A change may be meant to end them.
-    pub(super) known_problems: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct Report {
-    findings: Vec<Finding>,
-}
-
-#[derive(Deserialize)]
-struct Finding {
-    check: String,
-    level: String,
-    finding: String,
-    fix: Option<String>,
+    /// The version of the binary that the check has run.
+    pub(super) new_version: Option<String>,
+    /// The kinds of the critical findings that it has already. A change may be meant to end them.
+    pub(super) known_kinds: BTreeSet<String>,
+    /// Whether it fails already, so that no other node must reach it before its restart.
+    pub(super) is_broken: bool,
+    /// Whether its present settings fail a check, so that going back to them would not help.
+    pub(super) has_failing_settings: bool,
 }
 
 impl Node {
-    /// Stages the new files, and runs `doctor` on them. `nodes` are the addresses of running nodes.
+    pub(super) fn new(machine: Reached, plan: Plan) -> Self {
+        Self {
+            is_broken: machine.installed.is_interrupted && plan.step.starts_node(),
+            machine,
+            plan,
+            new_version: None,
+            known_kinds: BTreeSet::new(),
+            has_failing_settings: false,
+        }
+    }
+
+    /// Stages the new files, and runs `doctor` on them. Returns the binary's version too.
     pub(super) async fn check(
         &self,
         folder: &Folder,
         binary: &Binary,
-        nodes: &[SocketAddr],
-    ) -> anyhow::Result<Checked> {
+        peers: &[SocketAddr],
+    ) -> anyhow::Result<(String, Diagnosis)> {
+        let Reached { session, installed, is_worker, .. } = &self.machine;
         let new_program = self.plan.has_new_program.then_some(&*binary.path);
         if new_program.is_some() {
-            binary.check_runs_on(&self.installed.architecture)?;
+            binary.check_runs_on(&installed.architecture)?;
         }
-        self.host.stage(&self.plan.staged, new_program).await?;
+        session.stage(&self.plan.staged, new_program).await?;
         let needs_root = folder.needs.needs_root.to_string();
-        let program = new_program.map_or(&*self.installed.program, |_| STAGED_PROGRAM);
-        let bucket = folder.needs.bucket_folder.clone().unwrap_or_default();
-        let peers = peers(nodes, self.installed.address);
-        let flags = Vec::from_iter(peers.iter().map(|peer| format!("--peer={peer}")));
-        let (cache_dir, bucket) = (cache_dir(folder), bucket.to_string_lossy());
-        let mut arguments = vec![&*needs_root, program, &cache_dir, &bucket];
-        arguments.extend(flags.iter().map(String::as_str));
-        let output = self.host.step("check", &arguments).await?;
+        let program = new_program.map_or(&*installed.program, |_| STAGED_PROGRAM);
+        let bucket = folder.needs_of(*is_worker).bucket_folder.unwrap_or_default();
+        let (cache_dir, bucket) = (folder.cache_dir(), bucket.to_string_lossy());
+        let output =
+            self.doctor("check", &[&needs_root, program, &cache_dir, &bucket], peers).await?;
         let output =
             output.replace(&format!("{STAGE}/check.env"), &folder.settings_file.to_string_lossy());
         let output = output.replace(&format!("{STAGE}/files/"), "the file of ");
         let (version, report) = output.split_once('\n').unwrap_or_default();
-        let (health, others): (Vec<_>, Vec<_>) =
-            findings(report)?.into_iter().partition(|it| it.check == "health");
-        // With another header or certificate, `doctor` does not recognize the node on its port.
-        let is_own_port = |it: &&Finding| self.installed.is_running && it.check == "ports";
-        fail_with(others.iter().filter(|it| it.is_problem(&peers) && !is_own_port(it)))?;
-        let is_shown =
-            |it: &&Finding| it.level == "warning" && SHOWN_WARNINGS.contains(&&*it.check);
-        Ok(Checked {
-            version: version_in(version),
-            warnings: others.iter().filter(is_shown).map(Finding::with_fix).collect(),
-            known_problems: health.into_iter().map(|it| it.finding).collect(),
-        })
+        let version = version_in(version);
+        binary.check_version(&version, new_program.map(|_| &*installed.version))?;
+        Ok((version, Diagnosis::parse(report)?))
     }
 
-    /// Installs what [`Self::check`] has staged. After a failure, the machine is as it was.
+    /// Runs `doctor` with the installed files, beside the running node.
+    pub(super) async fn diagnose(&self, peers: &[SocketAddr]) -> anyhow::Result<Diagnosis> {
+        let installed = &self.machine.installed;
+        let cache_dir = installed.variables.get("BBB_CACHE_DIR").map_or(STATE_DIRECTORY, |it| it);
+        Diagnosis::parse(&self.doctor("diagnose", &[&installed.program, cache_dir], peers).await?)
+    }
+
+    /// Installs what [`Self::check`] has staged, and returns the warnings about the machine. After
+    /// a failure, the machine is as it was.
     pub(super) async fn apply(
         &mut self,
         folder: &Folder,
-        nodes: &[SocketAddr],
-        known_problems: &BTreeSet<String>,
-    ) -> anyhow::Result<()> {
+        peers: &[SocketAddr],
+    ) -> anyhow::Result<Vec<String>> {
+        let mut warnings = Vec::new();
         if self.plan.step == Step::Update {
-            self.host.step("update", &[]).await?;
-        } else if self.plan.step != Step::Nothing {
-            let folders = Vec::from_iter(folder.needs.folders().map(|it| it.to_string_lossy()));
-            let folders = Vec::from_iter(folders.iter().map(|it| &**it));
-            let restarted = self.host.step("restart", &folders).await;
-            restarted
-                .map_err(|error| anyhow::anyhow!("the node does not start.\n    {error:#}"))?;
-            let peers = peers(nodes, self.installed.address);
-            if let Err(problem) = self.wait_until_healthy(folder, &peers, known_problems).await {
-                let restored = self.host.step("restore", &[]).await;
-                let restored =
-                    restored.unwrap_or_else(|error| format!("Cannot restore it: {error}"));
-                let restored = restored.trim().replace('\n', "\n    ");
-                anyhow::bail!("the node is no healthy member: {problem:#}\n    {restored}");
+            self.machine.session.step("update", &[]).await?;
+        } else if self.plan.step.starts_node() {
+            self.restart(folder).await?;
+            match self.wait_until_healthy(peers).await {
+                Ok(diagnosis) => warnings = diagnosis.warnings(&CHECKS_OF_THE_UNIT),
+                Err(problem) if self.machine.session.is_lost().await => return Err(problem),
+                Err(problem) => {
+                    let outcome = self.go_back().await.trim().replace('\n', "\n    ");
+                    anyhow::bail!("the node is no healthy member: {problem:#}\n    {outcome}");
+                }
             }
-            self.installed = self.host.inspect().await?;
         }
         let unused = Vec::from_iter(self.plan.unused_files.iter().map(String::as_str));
-        self.host.step("finish", &unused).await.map(drop)
+        self.machine.session.step("finish", &unused).await?;
+        Ok(warnings)
     }
 
-    async fn wait_until_healthy(
-        &self,
-        folder: &Folder,
-        peers: &[SocketAddr],
-        known_problems: &BTreeSet<String>,
-    ) -> anyhow::Result<()> {
-        let cache_dir = cache_dir(folder);
-        let flags = Vec::from_iter(peers.iter().map(|peer| format!("--peer={peer}")));
-        let mut arguments = vec![&*self.installed.program, &cache_dir];
-        arguments.extend(flags.iter().map(String::as_str));
-        let began = Instant::now();
+    async fn restart(&self, folder: &Folder) -> anyhow::Result<()> {
+        let Reached { session, listed, is_worker, .. } = &self.machine;
+        let settings = String::from_utf8_lossy(&self.plan.staged["settings"]);
+        if let Some(listed) = listed.as_ref().filter(|_| settings.contains(worker::NO_TOKEN)) {
+            let token = worker::create_token(folder, listed).await?;
+            let settings = settings.replace(worker::NO_TOKEN, &token);
+            session.send("receive settings", settings.as_bytes()).await?;
+        }
+        let needs = folder.needs_of(*is_worker);
+        let folders = Vec::from_iter(needs.folders().map(|it| it.to_string_lossy()));
+        match session.step("restart", &Vec::from_iter(folders.iter().map(|it| &**it))).await {
+            Err(error) if !session.is_lost().await => {
+                anyhow::bail!("the node does not start.\n    {error:#}")
+            }
+            outcome => outcome.map(drop),
+        }
+    }
+
+    async fn go_back(&self) -> String {
+        let session = &self.machine.session;
+        let outcome = if self.has_failing_settings {
+            let kept = "It keeps the new files, because the earlier ones have failed too.";
+            session.step("finish", &[]).await.map(|_| kept.to_owned())
+        } else {
+            session.step("restore", &[]).await
+        };
+        outcome.unwrap_or_else(|error| format!("Cannot restore it: {error}"))
+    }
+
+    async fn wait_until_healthy(&mut self, peers: &[SocketAddr]) -> anyhow::Result<Diagnosis> {
+        let (began, mut reported) = (Instant::now(), Instant::now());
+        self.machine.installed = self.machine.session.inspect().await?;
+        let Reached { session, installed, .. } = &self.machine;
+        let (name, known_kinds) = (installed.name.as_deref(), Some(&self.known_kinds));
+        let expected = Expected { peers, name, known_kinds, waived_checks: &[] };
         loop {
-            let outcome = self.host.step("diagnose", &arguments).await.and_then(|report| {
-                let is_new = |it: &&Finding| !known_problems.contains(&it.finding);
-                fail_with(
-                    findings(&report)?.iter().filter(|it| it.is_problem(peers)).filter(is_new),
-                )
-            });
-            if outcome.is_ok() || began.elapsed() > JOIN_TIMEOUT {
-                return outcome;
+            let diagnosis = self.diagnose(peers).await;
+            let problem = match diagnosis.and_then(|it| it.judge(&expected).map(|()| it)) {
+                Err(problem) if began.elapsed() < JOIN_TIMEOUT && !session.is_lost().await => {
+                    problem
+                }
+                outcome => return outcome,
+            };
+            if reported.elapsed() > REPORT_INTERVAL {
+                print(&format!("{session}: waiting until it is healthy: {problem:#}\n"));
+                reported = Instant::now();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-}
 
-impl Finding {
-    /// A peer that cannot be reached is only a warning for `doctor`, which does not know that it
-    /// runs.
-    fn is_problem(&self, peers: &[SocketAddr]) -> bool {
-        let is_about_peer = || peers.iter().any(|peer| self.finding.contains(&format!(" {peer}:")));
-        self.level == "error" || self.level == "warning" && self.check == "peers" && is_about_peer()
+    async fn doctor(
+        &self,
+        step: &str,
+        arguments: &[&str],
+        peers: &[SocketAddr],
+    ) -> anyhow::Result<String> {
+        let flags = Vec::from_iter(peers.iter().map(|peer| format!("--peer={peer}")));
+        let all = arguments.iter().copied().chain(flags.iter().map(String::as_str));
+        self.machine.session.step(step, &Vec::from_iter(all)).await
     }
-
-    fn with_fix(&self) -> String {
-        let text = format!(
-            "{}. {}",
-            self.finding.trim_end_matches('.'),
-            self.fix.as_deref().unwrap_or_default()
-        );
-        text.replace(char::is_control, " ")
-    }
-}
-
-/// `doctor` ends its report with a line of text if it has found an error. If it refuses the command
-/// line or the file of settings, that line is all.
-fn findings(output: &str) -> anyhow::Result<Vec<Finding>> {
-    let report = serde_json::Deserializer::from_str(output).into_iter::<Report>().next();
-    let report = report.and_then(Result::ok);
-    Ok(report.with_context(|| output.trim().replace(char::is_control, " "))?.findings)
-}
-
-/// Shows the first problem of each check, because the others mostly have the same cause.
-fn fail_with<'a>(problems: impl Iterator<Item = &'a Finding>) -> anyhow::Result<()> {
-    let mut problems = Vec::from_iter(problems);
-    problems.dedup_by_key(|problem| &problem.check);
-    let problems = Vec::from_iter(problems.into_iter().map(Finding::with_fix));
-    anyhow::ensure!(problems.is_empty(), "{}", problems.join("\n    "));
-    Ok(())
-}
-
-fn peers(nodes: &[SocketAddr], own: Option<SocketAddr>) -> Vec<SocketAddr> {
-    nodes.iter().copied().filter(|address| Some(*address) != own).collect()
-}
-
-pub(super) fn cache_dir(folder: &Folder) -> String {
-    let named = folder.needs.cache_dir.as_ref();
-    named.map_or(STATE_DIRECTORY.to_owned(), |path| path.to_string_lossy().into_owned())
 }

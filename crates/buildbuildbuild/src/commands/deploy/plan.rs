@@ -5,14 +5,17 @@ use std::{collections::BTreeMap, fmt};
 use super::{
     binary::Binary,
     folder::{Folder, copy_name},
-    host::{FILES_FOLDER, Installed, STAGE},
+    history::Record,
+    node::Reached,
+    session::{FILES_FOLDER, STAGE},
+    worker,
 };
 use crate::{
     commands::init::{Variable, assignment, service},
     flags::without_secret,
 };
 
-const SLOTS: &str = "BBB_WORKER_SLOTS";
+pub(super) const SLOTS: &str = "BBB_WORKER_SLOTS";
 const APPARMOR_PROFILE: &str = include_str!("../../../../../packaging/apparmor/buildbuildbuild");
 const HEADER: &str = "# deploy replaces this file. Change the settings in the cluster's folder.\n";
 /// A running node loads these files again when they change.
@@ -42,35 +45,38 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// `slots` are the machine's own. `record` is `None` if the machine keeps the one that it has.
+    /// `record` is `None` if the machine keeps the one that it has.
     pub(super) fn new(
         folder: &Folder,
         binary: &Binary,
-        slots: Option<&str>,
-        record: Option<&[u8]>,
-        installed: &Installed,
+        record: Option<&Record>,
+        Reached { listed, is_worker, installed, .. }: &Reached,
     ) -> anyhow::Result<Self> {
-        let variables = variables_for(folder, slots, FILES_FOLDER);
+        let (shared, files) = if *is_worker {
+            worker::settings(folder, installed)?
+        } else {
+            (folder.variables.clone(), folder.files.clone())
+        };
+        let slots = listed.as_ref().and_then(|machine| machine.slots.as_deref());
+        let variables = variables_for(&shared, &files, slots, FILES_FOLDER);
         let wanted =
             BTreeMap::from_iter(variables.iter().map(|it| (it.name.clone(), it.value.clone())));
-        let unit = folder.unit(&installed.program)?;
+        let unit = folder.unit(&installed.program, *is_worker);
         let has_new_program =
             !installed.is_packaged() && installed.checksum.as_ref() != Some(&binary.checksum);
         let mut changes = changed_variables(&installed.variables, &wanted);
         if !service::is_same_unit(&unit, &installed.unit) {
             changes.push("the systemd unit changes".to_owned());
         }
-        if installed.is_outdated {
+        if installed.is_interrupted || installed.is_outdated {
             changes.push("the node may not have been restarted after its last change".to_owned());
         }
         let mut needs_restart = has_new_program || !changes.is_empty();
-        for (name, _) in
-            folder.files.iter().filter(|(name, it)| installed.files.get(*name) != Some(it))
-        {
+        for (name, _) in files.iter().filter(|(name, it)| installed.files.get(*name) != Some(it)) {
             needs_restart |= !RELOADED_FILES.contains(&&**name);
             changes.push(format!("the file of {name} changes"));
         }
-        let is_record_old = record.is_some_and(|record| record != installed.record);
+        let is_record_old = record.is_some_and(|record| Some(record) != installed.record.as_ref());
         let step = match (installed.is_running, needs_restart) {
             (false, _) => Step::Start,
             (true, true) => Step::Restart,
@@ -80,7 +86,7 @@ impl Plan {
         if installed.variables.is_empty() {
             changes.clear();
         }
-        let checked = variables_for(folder, slots, &format!("{STAGE}/files"));
+        let checked = variables_for(&shared, &files, slots, &format!("{STAGE}/files"));
         let texts = [
             ("settings", HEADER.to_owned() + &env_file(&variables, false)?),
             ("check.env", env_file(&checked, true)?),
@@ -89,8 +95,9 @@ impl Plan {
         ];
         let mut staged =
             BTreeMap::from_iter(texts.map(|(name, it)| (name.to_owned(), it.into_bytes())));
-        staged.extend(record.map(|record| ("record".to_owned(), record.to_owned())));
-        staged.extend(folder.files.iter().map(|(name, it)| (format!("files/{name}"), it.clone())));
+        let record = record.map(serde_json::to_vec).transpose()?;
+        staged.extend(record.map(|record| ("record".to_owned(), record)));
+        staged.extend(files.into_iter().map(|(name, it)| (format!("files/{name}"), it)));
         let is_unused = |(name, value): &(&String, &String)| {
             **value == format!("{FILES_FOLDER}/{}", copy_name(name))
                 && wanted.values().all(|wanted| wanted != *value)
@@ -107,6 +114,12 @@ impl Plan {
     }
 }
 
+impl Step {
+    pub(super) fn starts_node(self) -> bool {
+        self >= Self::Start
+    }
+}
+
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -118,17 +131,22 @@ impl fmt::Display for Step {
     }
 }
 
-/// The folder's variables, with a machine's slots and with the copies of files in `copies`.
-fn variables_for(folder: &Folder, slots: Option<&str>, copies: &str) -> Vec<Variable> {
-    let mut variables = folder.variables.clone();
+/// The `shared` variables, with a machine's slots and with the copies of `files` in `copies`.
+fn variables_for(
+    shared: &[Variable],
+    files: &BTreeMap<String, Vec<u8>>,
+    slots: Option<&str>,
+    copies: &str,
+) -> Vec<Variable> {
+    let mut variables = shared.to_vec();
     for Variable { name, value, .. } in &mut variables {
-        if folder.files.contains_key(&copy_name(name)) {
+        if files.contains_key(&copy_name(name)) {
             *value = format!("{copies}/{}", copy_name(name));
         }
     }
     if let Some(slots) = slots {
         variables.retain(|variable| variable.name != SLOTS);
-        variables.push(Variable { name: SLOTS.to_owned(), value: slots.to_owned(), line: None });
+        variables.push(Variable::new(SLOTS, slots));
     }
     variables.sort_by_key(|variable| variable.line.unwrap_or(usize::MAX));
     variables
@@ -152,6 +170,7 @@ fn changed_variables(
     new: &BTreeMap<String, String>,
 ) -> Vec<String> {
     let shown = |name: &str, value| match name.strip_prefix("BBB_") {
+        _ if name == worker::TOKEN => "a token".to_owned(),
         Some(flag) => {
             let flag = flag.trim_end_matches(|it: char| it.is_ascii_digit() || it == '_');
             without_secret(&flag.to_lowercase(), value)

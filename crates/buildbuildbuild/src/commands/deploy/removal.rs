@@ -4,88 +4,113 @@ use std::fmt;
 
 use bbb_client::print;
 
-use super::{folder::Folder, host::Host, machines::ListedMachine, node::cache_dir, other_bucket};
+use super::{
+    folder::Folder, host::Host, inspection::other_bucket, installed::Installed,
+    machines::ListedMachine, session::Session, worker,
+};
 
 /// A machine that is to leave.
 pub(super) struct Removal {
-    machine: ListedMachine,
-    /// Why the machine cannot be reached, if so.
-    failure: Option<anyhow::Error>,
+    pub(super) machine: ListedMachine,
+    pub(super) is_worker: bool,
+    /// Or why the machine cannot be reached.
+    session: anyhow::Result<Session>,
 }
 
 impl Removal {
-    /// Takes the machines off the folder's list. One that is not listed must have this cluster's
+    /// Takes the machines off the folder's lists. One that is not listed must have this cluster's
     /// settings, as after a removal that could not reach it.
     pub(super) async fn plan(
         folder: &mut Folder,
         named: &[ListedMachine],
     ) -> anyhow::Result<Vec<Self>> {
-        let mut removals = Vec::new();
+        let mut removals = Vec::<Self>::new();
         for machine in named {
-            let is_listed = folder.machines.find(&machine.host).is_some();
-            folder.machines.add(machine.clone());
-            let machine = folder.machines.find(&machine.host).unwrap_or(machine).clone();
-            folder.machines.0.retain(|other| !other.is(&machine.host));
-            let installed = Host::Ssh(machine.target()).inspect().await;
-            let is_member = installed.as_ref().is_ok_and(|installed| {
-                installed.variables.contains_key("BBB_BUCKET")
-                    && other_bucket(folder, installed).is_none()
-            });
-            let cause = installed.as_ref().err().map(|it| format!(", and cannot be asked: {it:#}"));
+            if removals.iter().any(|it| it.machine.is(&machine.host)) {
+                continue;
+            }
+            let listed_as_worker = folder.find(&machine.host).map(|(_, is_worker)| is_worker);
+            let list = if listed_as_worker == Some(true) {
+                &mut folder.workers
+            } else {
+                &mut folder.machines
+            };
+            list.add(machine.clone());
+            let machine = list.remove(&machine.host).unwrap_or_else(|| machine.clone());
+            let opened = Session::open(Host::Ssh(machine.target())).await;
+            let installed = opened.as_ref().ok().map(|(_, installed)| installed);
+            if let Some(installed) = installed {
+                installed.check_lock().map_err(|error| error.context(machine.target()))?;
+                folder.history.check(installed.record.iter().map(|it| (machine.target(), it)))?;
+            }
+            let cause = opened.as_ref().err().map(|it| format!(", and cannot be asked: {it:#}"));
             anyhow::ensure!(
-                is_listed || is_member,
+                listed_as_worker.is_some() || installed.is_some_and(|it| belongs_to(folder, it)),
                 "{} is not among the cluster's machines{}",
                 machine.host,
                 cause.unwrap_or_default()
             );
-            removals.push(Self { machine, failure: installed.err() });
+            let is_worker = listed_as_worker.or(installed.map(Installed::is_worker)) == Some(true);
+            removals.push(Self { machine, is_worker, session: opened.map(|(session, _)| session) });
         }
         let used = folder.client_host().filter(|host| named.iter().any(|it| it.is(host)));
         if let Some(host) = used.filter(|_| !folder.machines.0.is_empty()) {
             anyhow::bail!(
                 "clients reach the cluster as {host}; first put another name into BBB_SERVER in \
-                 admin.env, and send everybody a new invitation"
+                 admin.env, send everybody a new invitation, and add --switch"
             );
         }
+        // Revoking a token needs a node.
+        removals.sort_by_key(|removal| !removal.is_worker);
         Ok(removals)
     }
 
-    pub(super) async fn carry_out(self, folder: &Folder) {
-        let host = Host::Ssh(self.machine.target());
-        let secrets = secrets(folder).join(", ");
-        let outcome = match self.failure {
-            Some(failure) => Err(failure),
-            None => host.step("remove", &[]).await,
-        };
+    pub(super) async fn carry_out(self, folder: &Folder) -> anyhow::Result<()> {
+        let host = self.machine.target();
+        let outcome = async { self.session?.step("remove", &[]).await }.await;
         print(&match outcome {
             Ok(_) => format!(
                 "{host}: drained, and its secrets are deleted. Its cache stays in {}.\n",
-                cache_dir(folder)
+                folder.cache_dir()
             ),
             Err(error) => format!(
-                "{host}: off the list, but it keeps its secrets, and joins again if it starts: \
-                 {error:#}\nIf it comes back, run deploy --remove {host} again.\n"
+                "{host}: off the list, but it keeps its secrets{}: {error:#}\nIf it comes back, run \
+                 deploy --remove {host} again.\n",
+                if self.is_worker { "" } else { ", and joins again if it starts" }
             ),
         });
-        if !secrets.is_empty() {
+        let secrets = secrets(folder).join(", ");
+        if self.is_worker {
+            worker::revoke_token(folder, &self.machine).await?;
+            print(&format!("{host}: its token is revoked.\n"));
+        } else if !secrets.is_empty() {
             print(&format!(
-                "If you do not trust {host}, rotate {secrets}. See docs/how-to/rotate-keys.md.\n"
+                "If you do not trust {host}, rotate {secrets}. Begin with deploy --rotate, and see \
+                 docs/how-to/rotate-keys.md.\n"
             ));
         }
+        Ok(())
     }
 }
 
 impl fmt::Display for Removal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let step = match self.failure {
-            None => "drain, and delete its secrets",
-            Some(_) => "take it off the list; it cannot be reached",
+        let step = match self.session {
+            Ok(_) => "drain, and delete its secrets",
+            Err(_) => "take it off the list; it cannot be reached",
         };
         write!(f, "{}: {step}", self.machine.target())
     }
 }
 
-/// The secrets that every machine of the cluster knows.
+/// The history has been checked, so a record with a deploy is of this cluster.
+fn belongs_to(folder: &Folder, installed: &Installed) -> bool {
+    let has_bucket = installed.variables.contains_key("BBB_BUCKET");
+    installed.record.as_ref().is_some_and(|record| !record.deploys.is_empty())
+        || has_bucket && other_bucket(folder, installed).is_none()
+}
+
+/// The secrets that every node of the cluster knows.
 fn secrets(folder: &Folder) -> Vec<&'static str> {
     let has = |names: &[&str]| names.iter().any(|name| folder.flags.sources.find(name).is_some());
     let all = [
@@ -95,6 +120,7 @@ fn secrets(folder: &Folder) -> Vec<&'static str> {
         (has(&["bucket"]) && folder.needs.bucket_folder.is_none(), "the bucket's credentials"),
         (has(&["tls_key"]), "the key of the TLS certificate"),
         (has(&["registry_config"]), "the registry credentials"),
+        (has(&["webhook"]), "the address of the webhook"),
         (has(&["policy"]), "the clients' tokens"),
     ];
     all.into_iter().filter_map(|(is_known, secret)| is_known.then_some(secret)).collect()

@@ -24,6 +24,12 @@ struct Finding {
     what: String,
     consequence: Option<String>,
     fix: Option<String>,
+    /// The kind of a finding of the running cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<String>,
+    /// The nodes that have such a finding, or the address of a peer that has failed its check.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    nodes: Vec<String>,
 }
 
 /// All findings, in the order of their checks.
@@ -34,11 +40,13 @@ pub(super) struct Findings(Vec<Finding>);
 pub(super) struct Check<'a> {
     name: &'static str,
     findings: &'a mut Vec<Finding>,
+    kind: Option<String>,
+    nodes: Vec<String>,
 }
 
 impl Findings {
     pub(super) const fn for_check(&mut self, name: &'static str) -> Check<'_> {
-        Check { name, findings: &mut self.0 }
+        Check { name, findings: &mut self.0, kind: None, nodes: Vec::new() }
     }
 
     pub(super) fn count(&self, level: Level) -> u64 {
@@ -47,6 +55,12 @@ impl Findings {
 }
 
 impl Check<'_> {
+    /// Says for programs what the next finding is about.
+    pub(super) fn about(&mut self, kind: Option<&str>, nodes: &[String]) {
+        self.kind = kind.map(str::to_owned);
+        self.nodes = nodes.to_vec();
+    }
+
     pub(super) fn ok(&mut self, what: impl Display) {
         self.add(Level::Ok, &what, None);
     }
@@ -67,13 +81,18 @@ impl Check<'_> {
             what: what.to_string(),
             consequence,
             fix,
+            kind: self.kind.take(),
+            nodes: std::mem::take(&mut self.nodes)
+                .into_iter()
+                .filter(|_| level != Level::Ok)
+                .collect(),
         });
     }
 }
 
 impl Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Finding { check, level, what, consequence, fix } in &self.0 {
+        for Finding { check, level, what, consequence, fix, .. } in &self.0 {
             let level = ["ok", "WARNING", "ERROR"][*level as usize];
             // Findings quote files and servers, which must not control the terminal.
             writeln!(f, "{level:8}{check:9}{}", what.replace(char::is_control, " "))?;

@@ -198,7 +198,7 @@ async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
         None => check.ok("an action that sets dockerNetwork=standard has ports of its own"),
         Some(why) => check.warning(
             why,
-            "Tests and scripts that ask for a bridge get the host's ports, so they run one at a time.",
+            "Tests and scripts that ask for a bridge get the host's ports, so they run one at a time. Calls of run get no network.",
             "Install slirp4netns, and let the node's user open /dev/net/tun.",
         ),
     }

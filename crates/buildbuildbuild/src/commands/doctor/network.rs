@@ -48,6 +48,8 @@ struct ReportedNode {
 
 #[derive(Deserialize)]
 struct ReportedFinding {
+    kind: String,
+    nodes: Vec<String>,
     severity: String,
     title: String,
     cause: Option<String>,
@@ -134,7 +136,8 @@ fn report_health(mut check: Check<'_>, address: SocketAddr, page: &ClusterRespon
 
 /// Repeats the findings of the running node and its cluster.
 pub(super) fn check_health(mut check: Check<'_>, page: &ClusterResponse) {
-    for ReportedFinding { severity, title, cause, remedy } in &page.findings {
+    for ReportedFinding { kind, nodes, severity, title, cause, remedy } in &page.findings {
+        check.about(Some(kind), nodes);
         let cause =
             cause.as_deref().unwrap_or("`status` on a node that reports it has the details.");
         if severity == "critical" {
@@ -218,6 +221,7 @@ fn report_peer(
     running_node: Option<&ClusterResponse>,
 ) {
     let mut check = findings.for_check("peers");
+    check.about(None, &[peer.to_owned()]);
     let consequence = "The two nodes do not share their cache and their work.";
     let page = match probe {
         PeerProbe::Unreachable(error) => {

@@ -99,14 +99,38 @@ pub(super) fn renew(
     for (name, text) in files {
         replace_private(&dir.join(name), text.as_bytes())?;
     }
-    Ok(format!("{report}{BALANCER_NOTE}\nTo install it on the nodes, run deploy.\n"))
+    let next = if has_new_ca {
+        "The nodes keep their certificate until you run deploy --switch"
+    } else {
+        "To install it on the nodes, run deploy"
+    };
+    Ok(format!("{report}{BALANCER_NOTE}\n{next}.\n"))
 }
 
 /// Whether the certificate in `dir` is from a CA of `init`, and not the team's own.
 pub(crate) fn is_from_init(dir: &Path) -> bool {
-    let Ok(certificate) = read::<CertificateDer<'_>>(dir, CERTIFICATE) else { return false };
-    parse_x509_certificate(&certificate)
-        .is_ok_and(|(_, it)| it.issuer().to_string().contains(AUTHORITY_PREFIX))
+    issuer_in(dir).is_some_and(|issuer| issuer.contains(AUTHORITY_PREFIX))
+}
+
+/// Whether `dir` has the key of the CA that its certificate is from.
+pub(crate) fn has_key(dir: &Path) -> bool {
+    let both = issuer_in(dir).zip(read_key(dir, CA_KEY).ok());
+    both.is_some_and(|(issuer, key)| issuer.ends_with(&authority_name(&key)))
+}
+
+/// Whether two PEM certificates have different issuers, of which one is a CA of `init`.
+pub(crate) fn changes_private_ca(old: &[u8], new: &[u8]) -> bool {
+    let issuers = [old, new].map(|bytes| issuer_of(&bbb_textfile::decode(bytes)));
+    issuers[0] != issuers[1] && issuers.iter().flatten().any(|it| it.contains(AUTHORITY_PREFIX))
+}
+
+fn issuer_in(dir: &Path) -> Option<String> {
+    issuer_of(&read_text(dir.join(CERTIFICATE)).ok()?)
+}
+
+fn issuer_of(pem: &str) -> Option<String> {
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    Some(parse_x509_certificate(&certificate).ok()?.1.issuer().to_string())
 }
 
 /// Issues a new certificate if the one in `dir` lacks one of `hosts`, or is past half of its life.
@@ -121,7 +145,7 @@ pub(crate) fn renewal(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Renewal>
     if names.len() == count && !is_old {
         return Ok(Renewal::NotDue);
     }
-    if !dir.join(CA_KEY).exists() {
+    if !has_key(dir) {
         return Ok(Renewal::Impossible(without_key(dir)?));
     }
     let report = format!("The nodes get a new certificate, {}. {BALANCER_NOTE}", validity(&names));
@@ -135,9 +159,9 @@ pub(crate) fn without_key(dir: &Path) -> anyhow::Result<String> {
         .validity()
         .not_after;
     Ok(format!(
-        "The folder lacks {CA_KEY}, so the certificate gets no new names and no renewal. Clients need \
+        "The folder lacks the CA's {CA_KEY}, so the certificate gets no new names and no renewal. Clients need \
          nothing new until it ends on {}. Before then, run init --renew --new_ca, give each client a \
-         new invitation or the new {CA}, and run deploy.",
+         new invitation or the new {CA}, and run deploy --switch.",
         end.to_datetime().date()
     ))
 }
@@ -149,17 +173,16 @@ fn validity(names: &BTreeSet<String>) -> String {
 
 /// A certificate for `names` with the keys in `dir`.
 fn reissue(dir: &Path, names: BTreeSet<String>) -> anyhow::Result<String> {
-    let read_key = |name| anyhow::Ok(KeyPair::try_from(&read::<PrivateKeyDer<'_>>(dir, name)?)?);
-    let (ca_key, key) = (read_key(CA_KEY)?, read_key(KEY)?);
-    let ca: CertificateDer<'_> = read(dir, CA)?;
-    let (_, ca) = parse_x509_certificate(&ca)?;
     anyhow::ensure!(
-        ca.public_key().subject_public_key.as_ref() == ca_key.public_key_raw()
-            && ca.subject().to_string().ends_with(&authority_name(&ca_key)),
-        "{CA} and {CA_KEY} in {} are not a CA that init has made",
+        has_key(dir),
+        "{CA_KEY} in {} is not the key of the CA that init has made {CERTIFICATE} with",
         dir.display()
     );
-    issue(names, &key, &ca_key)
+    issue(names, &read_key(dir, KEY)?, &read_key(dir, CA_KEY)?)
+}
+
+fn read_key(dir: &Path, name: &str) -> anyhow::Result<KeyPair> {
+    Ok(KeyPair::try_from(&read::<PrivateKeyDer<'_>>(dir, name)?)?)
 }
 
 /// Each CA has its own name, so that a client can trust several clusters.

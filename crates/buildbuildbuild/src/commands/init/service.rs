@@ -23,7 +23,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
 /// The unit of the package, with this program, and with these folders, devices and timeout.
-pub(super) fn unit(program: &Path, needs: &ServiceNeeds) -> String {
+pub(crate) fn unit(program: &Path, needs: &ServiceNeeds) -> String {
     let for_each_folder = |option: &str| -> String {
         needs.folders().map(|folder| format!("\n{option}={}", quoted_for_unit(folder))).collect()
     };

@@ -8,6 +8,7 @@ use crate::flags::{
     values::{Zero, parse_timeout},
 };
 
+pub(crate) const DEFAULT_INSIGHT_KEEP: Duration = Duration::from_hours(400 * 24);
 const SLOT_WAIT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -37,7 +38,12 @@ pub(super) fn worker_wait(flags: &Flags) -> Result<Duration, FlagError> {
 }
 
 pub(super) fn insight_keep(flags: &Flags) -> Result<Duration, FlagError> {
-    parse_timeout("insight_keep", flags.insight_keep.as_deref(), 400 * 24 * HOUR, Zero::Allowed)
+    parse_timeout(
+        "insight_keep",
+        flags.insight_keep.as_deref(),
+        DEFAULT_INSIGHT_KEEP,
+        Zero::Allowed,
+    )
 }
 
 pub(in crate::flags) fn drain_timeout(flags: &Flags) -> Result<Duration, FlagError> {

@@ -11,6 +11,8 @@ use crate::{Demand, Platform, WorkerOffer};
 /// How many properties are named in an explanation.
 const MAX_NAMED: usize = 10;
 
+const NO_PROPERTIES: &str = "no properties";
+
 /// Names and values are truncated to this many bytes. Clients control their length, and the message
 /// is retained and sent to every watcher.
 const MAX_SHOWN_BYTES: usize = 200;
@@ -30,7 +32,12 @@ pub(super) fn explain<'a>(
             "no worker is attached to run an action that asks for {requested}; start nodes with --worker_slots"
         );
     };
-    let mut text = format!("no worker offers {requested}; the nearest is {}, but", closest.name);
+    let lack = if requested == NO_PROPERTIES {
+        "can run this action".to_owned()
+    } else {
+        format!("offers {requested}")
+    };
+    let mut text = format!("no worker {lack}; the nearest is {}, but", closest.name);
     let intro_len = text.len();
     // Writing to a String cannot fail.
     for (name, value) in unsatisfied(requirement, closest).map(original_property).take(MAX_NAMED) {
@@ -107,7 +114,7 @@ fn shown(requirement: &Platform, demand: Demand) -> String {
     let memory =
         (demand.memory_bytes > 0).then(|| Amount::MemoryBytes(demand.memory_bytes).to_string());
     let all: Vec<_> = pairs.chain(cpus).chain(memory).collect();
-    if all.is_empty() { "no properties".to_owned() } else { all.join(", ") }
+    if all.is_empty() { NO_PROPERTIES.to_owned() } else { all.join(", ") }
 }
 
 fn truncated(text: &str) -> &str {
