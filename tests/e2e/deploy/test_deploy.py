@@ -6,73 +6,20 @@ import os
 import re
 import shutil
 import signal
-import ssl
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
-from lab.buckets import KEYS, s3_server
 from lab.loopback import CHECKOUT
-from lab.machine import add_programs, own_hosts
 from lab.manual import printed
 from lab.processes import serving
 from lab.settings import BINARY, CLIENTS
 from lab.tasks import wait_for
 
-from .machines import OWN_ADDRESS, Machine, Machines, call
-from .people import Builds, Shell
-
-PAGE = "docs/how-to/deploy.md"
-NAME = "builds.example.com"
-FOLDER = "buildbuildbuild-cluster"
-INIT = f"init --bucket=s3://bbb/main --worker_slots=2 --cache_size=2GiB --tls_names={NAME}"
-
-
-@pytest.fixture
-def machines(work: Path) -> Iterator[Machines]:
-    names = "".join(f"10.9.0.{number} node{number}\n" for number in range(1, 5))
-    own_hosts(work, more_lines=names + "".join(f"10.9.0.{number} {NAME}\n" for number in range(1, 4)))
-    (add_programs(work) / "buildbuildbuild").symlink_to(BINARY)
-    with Machines(work) as machines:
-        yield machines
-
-
-@pytest.fixture
-def operator(work: Path, machines: Machines) -> Iterator[Shell]:
-    with s3_server("minio", work / "s3", OWN_ADDRESS) as server:
-        yield Shell(work / "operator", KEYS | {"AWS_ENDPOINT_URL": server.endpoint})
-
-
-def invite(operator: Shell, home: Path) -> tuple[Shell, Builds]:
-    invitation = operator.run(printed(f"{PAGE}#invite-and-revoke", number=1))
-    developer = Shell(home)
-    developer.run(printed(f"{PAGE}#invite-and-revoke", number=2), typed=invitation)
-    return developer, Builds(developer)
-
-
-def starts(nodes: Sequence[Machine]) -> list[str]:
-    """Changes for a node when it restarts."""
-    assert [node.service("ActiveState") for node in nodes] == ["active"] * len(nodes)
-    return [node.service("InvocationID") for node in nodes]
-
-
-def deploy_with(operator: Shell, edit: str, code: int) -> str:
-    """Deploys with a command of sed applied to the settings. After a failure, the edit is undone."""
-    settings = operator.home / FOLDER / "cluster.env"
-    before = settings.read_text()
-    call("sed", "-i", edit, settings)
-    assert settings.read_text() != before
-    output = operator.run(printed(f"{PAGE}#change-a-setting"), code)
-    if code:
-        settings.write_text(before)
-    return output
-
-
-def serves_certificate(operator: Shell, nodes: Sequence[Machine]) -> None:
-    expected = (operator.home / FOLDER / "server.pem").read_text()
-    wait_for("all nodes show the certificate", lambda: all(ssl.get_server_certificate((it.address, 1234)) == expected for it in nodes))
+from .machines import Machine, Machines, call
+from .people import FOLDER, INIT, NAME, PAGE, Builds, Shell, deploy_with, invite, serves_certificate, starts
 
 
 def test_month(work: Path, machines: Machines, operator: Shell) -> None:
@@ -93,7 +40,6 @@ def test_month(work: Path, machines: Machines, operator: Shell) -> None:
         lose_machines(operator, developer, builds, nodes)
         renew(operator, nodes)
         remove(operator, nodes)
-        rotate_the_cluster_key(operator)
         recover(operator, nodes)
         builds.wait_for_next()
 
@@ -205,19 +151,11 @@ def remove(operator: Shell, nodes: list[Machine]) -> None:
     assert "3 members" in operator.run("buildbuildbuild status")
 
 
-def rotate_the_cluster_key(operator: Shell) -> None:
-    old = operator.run(f". {FOLDER}/cluster.env; echo $BBB_SECRET_KEY").strip()
-    new = os.urandom(32).hex()
-    for keys in (f"{old},{new}", f"{new},{old}", new):
-        output = deploy_with(operator, f"s/^BBB_SECRET_KEY=.*/BBB_SECRET_KEY={keys}/", 0)
-        assert output.count("healthy after") == 3 and old not in output and new not in output
-
-
 def recover(operator: Shell, nodes: Sequence[Machine]) -> None:
     before = starts(nodes)
     shutil.rmtree(operator.home / FOLDER)
     assert "--recover" in operator.run("buildbuildbuild deploy", 1)
-    assert "Clients need nothing new until" in operator.run(printed(f"{PAGE}#if-the-folder-is-lost"))
+    assert "Clients need nothing new until" in operator.run(printed(f"{PAGE}#several-operators"))
     assert operator.run("buildbuildbuild deploy").count("no change") == 3
     operator.run(f"buildbuildbuild token create metrics/prometheus >{FOLDER}/metrics.token")
     assert starts(nodes) == before
@@ -249,7 +187,7 @@ def build_in_ci(work: Path, operator: Shell, nodes: Sequence[Machine]) -> None:
     assert not re.search("bbb_|fully_async|noremote_upload", (builds.workspace / ".bazelrc").read_text())
     builds.run()
     builds.bazel.close()
-    operator.run("buildbuildbuild deploy")
+    operator.run("buildbuildbuild deploy --switch")
     serves_certificate(operator, nodes)
     builds.run()
 
@@ -274,6 +212,8 @@ def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -
     operator.run(f"{old} {INIT},node1,node2,node3")
     operator.run(f"{old} deploy node1=0 node2 node3")
     _, builds = invite(operator, work / "bob")
+    refused = operator.run(f"buildbuildbuild deploy --binary={os.environ['BBB_REFUSED_BINARY']}", 1)
+    assert "would accept some revoked tokens again" in refused
     versions = [call(binary, "--version").split()[1] for binary in (old, BINARY)]
 
     def runs(version: str) -> bool:

@@ -17,13 +17,15 @@ from .output import command_and_sample, find, shows
 pytestmark = [release, pytest.mark.usefixtures("site")]
 
 
-@runs("docs/how-to/external-workers.md#add-an-external-worker", "rule", "attach")
+@runs("docs/how-to/external-workers.md#by-hand", "rule", "attach")
 @runs("docs/how-to/external-workers.md#what-a-worker-can-do", "withdraw")
 def test_external_worker(machine: Machine, site: Deployment, rule: Block, attach: Block, withdraw: Block) -> None:
     site.stop(site.external)
     assert rule.take() in (site.folder / "policy.toml").read_text()
     create, work = commands(attach.take())
-    worker = machine.start(work.replace("…", find(r"bbb_\S+", machine.run(create))))
+    machine.run(f"cp {site.folder}/ca.pem .")
+    token = find(r"bbb_\S+", machine.run(create))
+    worker = machine.start(f"unset BBB_SERVER BBB_TLS_CERTIFICATE; {work.replace('…', token).replace(':1234', '')}")
     build = "bazel clean && bazel build //:table --remote_default_exec_properties=bbb-workers=external"
     assert "1 remote." in machine.run(build) and "1 remote cache hit" in machine.run(build)
     machine.repeat("buildbuildbuild distrust --identity=worker/office", until="hits: 1")
@@ -40,8 +42,9 @@ def test_pull_requests(machine: Machine, site: Deployment, rules: Block, setting
     site.stop(site.external)
     machine.append(str(site.folder / "policy.toml"), rules.take())
     wait_for("the nodes have the rules", lambda: all("Loaded the changed policy" in node.log() for node in site.nodes))
+    printed_place = {"/etc/buildbuildbuild/ca.pem": f"{site.folder}/ca.pem", "example.com:1234": "example.com"}
     for name in ("worker", "untrusted-worker"):
-        machine.append(f"{name}.env", settings.take({"…": site.new_token(f"{name}/1")}))
+        machine.append(f"{name}.env", settings.take({"…": site.new_token(f"{name}/1"), **printed_place}))
         # As the systemd unit starts it.
         machine.start(f"unset BBB_SERVER && set -a && . ./{name}.env && BBB_CACHE_DIR=~/{name} buildbuildbuild $BBB_COMMAND")
     for client, worker in (("fork/1", "untrusted-worker/1"), ("ci/main", "worker/1")):

@@ -5,9 +5,6 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use anyhow::Context as _;
 use serde::Deserialize;
 
-/// Begins the kinds of findings that compare the cluster with its roster. A deploy causes them.
-const ROSTER_KINDS: &str = "machine_";
-
 /// What `doctor` has found on a machine.
 #[derive(Deserialize)]
 pub(super) struct Diagnosis {
@@ -84,10 +81,8 @@ impl Finding {
                 expected.peers.iter().any(|peer| self.is_about(&peer.to_string()))
             }
             "health" => {
-                let is_new = self.kind.as_ref().is_some_and(|kind| {
-                    !expected.known_kinds.is_some_and(|known| known.contains(kind))
-                        && !kind.starts_with(ROSTER_KINDS)
-                });
+                let is_known = |kind| expected.known_kinds.is_some_and(|all| all.contains(kind));
+                let is_new = self.kind.as_ref().is_some_and(|kind| !is_known(kind));
                 let is_own = expected.name.is_some_and(|name| self.is_about(name));
                 self.level == "error" && is_new && is_own
             }

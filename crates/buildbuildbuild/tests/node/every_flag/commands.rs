@@ -137,6 +137,8 @@ fn machine(terminal: &mut Terminal) {
     terminal.run("init --dir=set-up --renew --new_ca && grep -c BEGIN set-up/ca.pem", "\n2\n");
     // The suites `manual` and `deploy` have machines. These lines end before one is called.
     terminal.run("!deploy --dir=set-up --here --dry_run --binary=absent", "cannot read absent");
+    terminal.run("!deploy --dir=set-up --worker a --skip=b --switch", "not among the cluster's");
+    terminal.run("!deploy --rotate --dry_run", "cannot be used with");
     terminal.run("!deploy --remove a --recover=b", "cannot be used with");
     terminal
         .run("!worker --server=$NODE --cache_dir=worker --sandbox=none", "lacks the right work");
