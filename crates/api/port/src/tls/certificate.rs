@@ -13,9 +13,9 @@ use x509_parser::{
     x509::X509Version,
 };
 
-const MAX_NOTICE_SECONDS: i64 = 14 * 24 * 3600;
+const MAX_NOTICE_SECONDS: i64 = 60 * 24 * 3600;
 
-/// The time that is left to a certificate whose renewal is overdue: in its last two weeks, or in
+/// The time that is left to a certificate whose renewal is overdue: in its last 60 days, or in
 /// the last quarter of a short life. Tools such as cert-manager renew when a third is left.
 pub(super) fn expiring_in(certificate: &[u8], now: SystemTime) -> Option<Duration> {
     let validity = parse(certificate)?.validity().clone();

@@ -116,7 +116,14 @@ fn a_certificate_is_good_until_its_last_second() {
 #[test]
 fn the_end_of_a_certificate_is_announced_once_its_renewal_is_overdue() {
     let days = |count: u64| Duration::from_hours(24 * count);
-    for (life, left, is_soon) in [(90, 15, false), (90, 13, true), (6, 2, false), (6, 1, true)] {
+    for (life, left, is_soon) in [
+        (825, 61, false),
+        (825, 60, true),
+        (90, 30, false),
+        (90, 22, true),
+        (6, 2, false),
+        (6, 1, true),
+    ] {
         let mut params = rcgen::CertificateParams::default();
         params.not_after = params.not_before + days(life);
         let der = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone();
