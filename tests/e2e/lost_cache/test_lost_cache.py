@@ -90,7 +90,7 @@ def test_build_events_outlast_a_restart(bazel: Bazel, tmp_path: Path) -> None:
     with node_of_init(tmp_path, 1) as node, ThreadPoolExecutor() as pool:
         configure(bazel, (tmp_path / "bazelrc").read_text())
         # Only a local action can kill the node.
-        result = pool.submit(build, bazel, "--remote_executor=", fault=f"kill -9 {node.pid}")
+        result = pool.submit(build, bazel, "--remote_executor=", "--remote_cache=", fault=f"kill -9 {node.pid}")
         node.wait(timeout=TIMEOUT_S)
         time.sleep(OUTAGE_S)
         with running_node(tmp_path):

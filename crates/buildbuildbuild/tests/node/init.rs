@@ -344,7 +344,7 @@ fn a_lookup_in_a_lost_cache_is_retried_only_twice() {
     let lines = bbb_client::read_bazelrc(&folder.path().join("made/bazelrc")).unwrap();
     let options = bbb_client::BazelOptions::with(&lines, None);
     assert_eq!(options.last("remote_retries"), Some("2"));
-    assert_eq!(options.last("experimental_build_event_upload_max_retries"), None);
+    assert_eq!(options.last("experimental_build_event_upload_retry_minimum_delay"), None);
 }
 
 #[test]
@@ -368,8 +368,7 @@ fn a_new_cluster_has_write_back_unless_that_is_declined() {
 #[test]
 fn tunes_bazel_unless_the_workspace_has_chosen() {
     let chosen = "common --remote_retries=30 --experimental_build_event_upload_max_retries=2\r\n\
-                  build --noremote_cache_compression --bes_upload_mode=nowait_for_upload_complete\r\n\
-                  build --experimental_throttle_remote_action_building\r\n";
+                  build --noremote_cache_compression --bes_upload_mode=nowait_for_upload_complete\r\n";
     for (own, is_written) in [("", true), (chosen, false)] {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(".bazelrc"), own).unwrap();
@@ -377,9 +376,8 @@ fn tunes_bazel_unless_the_workspace_has_chosen() {
         let written = fs::read_to_string(folder.path().join("made/bazelrc")).unwrap();
         for option in [
             "--remote_retries=15",
-            "event_upload_max_retries=8",
+            "event_upload_retry_minimum_delay=8s",
             "--remote_cache_compression",
-            "--noexperimental_throttle",
             "fully_async",
         ] {
             assert_eq!(written.contains(option), is_written, "{option} in {written}");

@@ -13,10 +13,6 @@ build --remote_download_outputs=all --remote_local_fallback --grpc_keepalive_tim
 startup --invocation_policy='flag_policies { flag_name: "incompatible_remote_local_fallback_for_remote_cache" set_value { flag_value: "true" behavior: ALLOW_OVERRIDES } }'
 "#;
 
-/// Bazel's default ends a build with exit code 38 if the node is away for 9 seconds. Bazel
-/// 9 calls this name deprecated, but Bazel 7 knows no other.
-const EVENT_RETRIES: &str = "experimental_build_event_upload_max_retries";
-
 /// `setup` does not write this, because CI shares the workspace's lines.
 const EVENTS_IN_BACKGROUND: &str = "--bes_upload_mode=fully_async  # Remove this in CI, where the machine may end before the upload.";
 
@@ -52,10 +48,13 @@ impl BazelLines {
         let server = &self.server;
         // Bazel's default of five retries does not outlast a short fault of the bucket. But with
         // only a cache, each action would wait for them before it runs locally.
-        let (role, retries, fallback) =
-            if self.executes { ("executor", 15, "") } else { ("cache", 2, OPTIONAL_CACHE) };
+        let (executor, retries, fallback) =
+            if self.executes { (&**server, 15, "") } else { ("", 2, OPTIONAL_CACHE) };
         let mut options = vec![
-            format!("--remote_{role}={server}"),
+            // Both are set, or Bazel would combine one with another service that an earlier line
+            // names, and the executor would lack the inputs.
+            format!("--remote_executor={executor}"),
+            format!("--remote_cache={server}"),
             format!("--jobs={}", self.jobs),
             "--incompatible_strict_action_env".to_owned(),
         ];
@@ -70,7 +69,7 @@ impl BazelLines {
         if self.sends_events {
             options.extend(self.events(&own));
         }
-        options.extend(own.missing_for_long_links().map(str::to_owned));
+        options.extend(own.missing_compression().map(str::to_owned));
         if !self.uploads {
             options.push("--noremote_upload_local_results".to_owned());
         }
@@ -83,8 +82,8 @@ impl BazelLines {
         options.extend(self.web_ui.iter().map(|url| format!("--bes_results_url={url}/i/")));
         // With only a cache, no build fails with its events, and the next command would wait for
         // them.
-        if self.executes && !own.is_set(EVENT_RETRIES) {
-            options.push(format!("--{EVENT_RETRIES}=8  # Before Bazel 6, remove this line."));
+        if self.executes {
+            options.extend(own.missing_event_patience().map(str::to_owned));
         }
         if !self.is_ci_job && !own.is_set("bes_upload_mode") {
             options.push(EVENTS_IN_BACKGROUND.to_owned());

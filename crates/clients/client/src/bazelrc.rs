@@ -177,22 +177,20 @@ impl BazelOptions {
         self.last(name).or_else(|| self.last(name.strip_prefix("experimental_")?)).is_some()
     }
 
-    /// The options that speed up a distant client, each with a comment. Leaves out those that are
-    /// set already, to either value.
-    pub fn missing_for_long_links(&self) -> impl Iterator<Item = &'static str> {
-        [
-            (
-                "experimental_remote_cache_compression",
-                "--remote_cache_compression  # Before Bazel 7, remove this line.",
-            ),
-            (
-                "experimental_throttle_remote_action_building",
-                "--noexperimental_throttle_remote_action_building  # Remove this line before \
-                 Bazel 7.1, or if Bazel runs out of memory.",
-            ),
-        ]
-        .into_iter()
-        .filter_map(|(name, line)| (!self.is_set(name)).then_some(line))
+    /// The option that speeds up a distant client, unless it is set already, to either value.
+    pub fn missing_compression(&self) -> Option<&'static str> {
+        (!self.is_set("experimental_remote_cache_compression"))
+            .then_some("--remote_cache_compression  # Before Bazel 7, remove this line.")
+    }
+
+    /// The option with which build events wait 70 seconds for a node, unless their retries are set
+    /// already. By default, a build ends with exit code 38 after 9 seconds. The option for the
+    /// number of retries has no name that Bazel 7 knows and Bazel 9 takes without a warning.
+    pub fn missing_event_patience(&self) -> Option<&'static str> {
+        let is_set = |name| self.is_set(&format!("experimental_build_event_upload_{name}"));
+        (!is_set("max_retries") && !is_set("retry_minimum_delay")).then_some(
+            "--experimental_build_event_upload_retry_minimum_delay=8s  # Before Bazel 6, remove this line.",
+        )
     }
 
     /// Whether a boolean option is set to true.

@@ -24,6 +24,13 @@ pub struct Invitation {
     pub(crate) authorities: Vec<CertificateDer<'static>>,
 }
 
+impl Invitation {
+    /// Whether `text` begins like an invitation, but is none.
+    pub(crate) fn is_cut_off(text: &str) -> bool {
+        text.contains("bbb_") && text.parse::<Self>().is_err()
+    }
+}
+
 impl fmt::Display for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.token, self.server)?;

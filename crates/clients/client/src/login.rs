@@ -4,11 +4,11 @@
 //! Without an invitation or a token, `login` generates a token and shows a link with its hash. The
 //! person signs in there, on any machine, and confirms. The token never passes through a browser.
 
+mod bazel_helper;
+mod input;
 mod invited;
 
 use std::{
-    env,
-    io::{self, IsTerminal as _, Read as _},
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -17,9 +17,11 @@ use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
 use http::{Method, StatusCode};
 
+use self::bazel_helper::BazelHelper;
 use crate::{
     ci_job,
     connection::Connection,
+    invitation::Invitation,
     print,
     retry::RetryPolicy,
     server::ServerArgs,
@@ -32,7 +34,6 @@ const MAX_WAIT: Duration = Duration::from_mins(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many digits of the token's hash the page shows.
 const CODE_DIGITS: usize = 12;
-const MAX_INPUT_BYTES: u64 = 1 << 20;
 
 /// The command line of `login`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -72,7 +73,8 @@ pub(crate) async fn run(
 ) -> anyhow::Result<String> {
     let started = Instant::now();
     if let Some(text) = invitation {
-        let text = if text == "-" { read_stdin("invitation")? } else { text };
+        let text =
+            if text == "-" { input::read("invitation", Invitation::is_cut_off)? } else { text };
         let report = invited::accept(text.parse()?, server, bazelrc.as_deref()).await?;
         wait_for_helper_cache_expiry(started).await;
         return Ok(report);
@@ -81,7 +83,9 @@ pub(crate) async fn run(
     let address = server.address()?;
     let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
     let source = match (token_file, github_audience) {
-        (Some(path), _) if path.as_os_str() == "-" => TokenSource::Token(read_stdin("token")?),
+        (Some(path), _) if path.as_os_str() == "-" => {
+            TokenSource::Token(input::read("token", |_| false)?)
+        }
         (Some(path), _) => TokenSource::File(std::path::absolute(path)?),
         (None, Some(audience)) => TokenSource::of_github_job(audience.trim())?,
         (None, None) => {
@@ -92,8 +96,9 @@ pub(crate) async fn run(
     let rights = connection.get_text(whoami::PATH).await?;
     StoredCredentials::write(&host, source, address.is_tls.then_some(address.port), None)?;
     wait_for_helper_cache_expiry(started).await;
-    let program = env::current_exe().context("cannot find the path of this program")?;
-    Ok(format!("{rights}For Bazel: --credential_helper={host}={}\n", program.display()))
+    let BazelHelper { option, note } = BazelHelper::for_host(&host)?;
+    let option = option.map(|option| format!("For Bazel: {option}\n")).unwrap_or_default();
+    Ok(format!("{rights}{option}{note}"))
 }
 
 /// Removes the stored credentials from this machine. If they are a person's sign-in, the cluster
@@ -118,19 +123,6 @@ pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result
     wait_for_helper_cache_expiry(Instant::now()).await;
     outcome.context("the token is gone from this machine, but works until it expires")?;
     Ok(format!("Signed out of {host}.\n"))
-}
-
-/// Reads one line from a terminal, and otherwise all input.
-fn read_stdin(what: &str) -> anyhow::Result<String> {
-    let failure = || format!("cannot read the {what} from stdin");
-    if io::stdin().is_terminal() {
-        print(&format!("Paste the {what}: "));
-        let _stays_unseen = io::Write::flush(&mut io::stdout());
-        return io::stdin().lines().next().unwrap_or(Ok(String::new())).with_context(failure);
-    }
-    let mut bytes = Vec::new();
-    io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes).with_context(failure)?;
-    Ok(bbb_textfile::decode(&bytes))
 }
 
 /// In a CI job, waits until Bazel's server no longer uses what the credential helper has answered

@@ -2,13 +2,14 @@
 //! this program as the credential helper, so they hold no secret.
 
 use std::{
-    env,
+    fs,
     path::{Path, PathBuf},
 };
 
 use anyhow::Context as _;
 use serde::Deserialize;
 
+use super::bazel_helper::{BazelHelper, quoted};
 use crate::{
     bazel_lines::BazelLines,
     ci_job,
@@ -61,14 +62,25 @@ pub(super) async fn accept(
         tls_port,
         Some(cluster),
     )?;
+    let stored_authorities = || stored.authorities_file().and_then(|path| fs::read(path).ok());
+    let earlier_authorities = stored_authorities();
     stored.write_authorities(&authorities)?;
+    let BazelHelper { option, mut note } = BazelHelper::for_host(&address.host)?;
+    let Some(helper) = option else {
+        // The lines of an earlier login would break every build.
+        stored.invited.iter().try_for_each(remove_lines)?;
+        return Ok(rights + &note);
+    };
+    if earlier_authorities.is_some() && earlier_authorities != stored_authorities() {
+        note += "The CA has changed, and a running Bazel keeps the old one. Run `bazel shutdown` in each workspace.\n";
+    }
     let own = file.iter().flat_map(UserFile::text_around_block).collect::<String>();
-    let lines =
-        bazel_lines(&server, &stored, permissions)?.text(&bbb_textfile::bazelrc_lines(&own));
+    let lines = bazel_lines(&server, &stored, helper, permissions)?
+        .text(&bbb_textfile::bazelrc_lines(&own));
     Ok(match file {
-        Some(file) => format!("{rights}{}\n", file.with_block(Some(lines)).write()?),
+        Some(file) => format!("{rights}{}\n{note}", file.with_block(Some(lines)).write()?),
         None => format!(
-            "{rights}\nBazel needs these lines. With --bazelrc, login puts them into ~/.bazelrc.\n\n{lines}"
+            "{rights}{note}\nBazel needs these lines. With --bazelrc, login puts them into ~/.bazelrc.\n\n{lines}"
         ),
     })
 }
@@ -86,11 +98,10 @@ pub(super) fn remove_lines(cluster: &InvitedCluster) -> anyhow::Result<()> {
 fn bazel_lines(
     server: &ServerArgs,
     stored: &StoredCredentials,
+    helper: String,
     ClientPermissions { executes, uploads, sends_events, web_ui }: ClientPermissions,
 ) -> anyhow::Result<BazelLines> {
-    let (host, origin) = server.host_and_origin()?;
-    let program = env::current_exe().context("cannot find the path of this program")?;
-    let helper = format!("--credential_helper={host}={}", quoted(&program)?);
+    let (_, origin) = server.host_and_origin()?;
     let mut connection = vec![helper];
     let authorities = stored.authorities_file();
     for (flag, path) in server.tls.client_files().chain(authorities.map(|it| ("certificate", it))) {
@@ -117,8 +128,4 @@ fn full_path(typed: &Path) -> anyhow::Result<PathBuf> {
         Ok(below) => Path::new(&variable("HOME").context("HOME is not set")?).join(below),
         Err(_) => std::path::absolute(typed)?,
     })
-}
-
-fn quoted(path: &Path) -> anyhow::Result<String> {
-    Ok(shlex::try_quote(&path.to_string_lossy())?.into_owned())
 }

@@ -59,16 +59,13 @@ impl RemoteBuildConfig<'_> {
         ];
         let own = BazelOptions::with(own, Some(self.name.to_owned()));
         // Bazel's default retries outlast neither a short fault of the bucket nor a node's restart.
-        for (flag, default) in [
-            ("cpu", self.tools.cpu.flag),
-            ("remote_retries", "15"),
-            ("experimental_build_event_upload_max_retries", "8"),
-        ] {
+        for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "15")] {
             if !own.is_set(flag) {
                 lines.push(format!("--{flag}={default}"));
             }
         }
-        lines.extend(own.missing_for_long_links().map(str::to_owned));
+        lines.extend(own.missing_event_patience().map(str::to_owned));
+        lines.extend(own.missing_compression().map(str::to_owned));
         if !self.instance.is_empty() {
             lines.push(format!(
                 "--remote_instance_name={0} --bes_instance_name={0}",

@@ -308,28 +308,29 @@ fn local_results_reach_no_cache() {
 
 #[test]
 fn speeds_up_distant_clients_unless_the_workspace_has_chosen() {
-    let flags = ["remote_cache_compression", "experimental_throttle_remote_action_building"];
-    let chosen =
-        "build --noremote_cache_compression --experimental_throttle_remote_action_building";
-    for (own, expected) in [("", [true, false]), (chosen, [false, true])] {
+    for (own, expected) in [("", "true"), ("build --noremote_cache_compression", "false")] {
         let root = workspace(&[(".bazelrc", own)]);
         set_up(&root, GCC).unwrap();
         let options = remote_options(&root);
-        assert!(flags.iter().all(|flag| options.is_set(flag)));
-        assert_eq!(flags.map(|flag| options.is_on(flag)), expected);
+        assert_eq!(options.last("remote_cache_compression"), Some(expected));
+        assert!(!options.is_set("experimental_throttle_remote_action_building"), "it needs memory");
         assert!(!options.is_set("bes_upload_mode"), "CI shares these lines");
     }
 }
 
 #[test]
 fn keeps_the_workspaces_target_and_retries() {
-    let flags =
-        ["platforms", "cpu", "remote_retries", "experimental_build_event_upload_max_retries"];
+    let flags = [
+        "platforms",
+        "cpu",
+        "remote_retries",
+        "experimental_build_event_upload_retry_minimum_delay",
+    ];
     let chosen = "\u{feff}build --platforms=//:board --cpu arm\r\n\
                   common --remote_retries=3 --experimental_build_event_upload_max_retries=2\r\n";
     for (own, expected) in [
-        ("", [None, Some("k8"), Some("15"), Some("8")]),
-        (chosen, [Some("//:board"), Some("arm"), Some("3"), Some("2")]),
+        ("", [None, Some("k8"), Some("15"), Some("8s")]),
+        (chosen, [Some("//:board"), Some("arm"), Some("3"), None]),
     ] {
         let root = workspace(&[(".bazelrc", "import %workspace%/own"), ("own", own)]);
         // The second run must not take the block for the workspace's choice.
@@ -345,7 +346,7 @@ fn keeps_the_workspaces_target_and_retries() {
 fn keeps_the_retries_of_events_under_their_name_in_bazel_9() {
     let root = workspace(&[(".bazelrc", "build --build_event_upload_max_retries=8")]);
     set_up(&root, GCC).unwrap();
-    assert_eq!(read(&root, ".bazelrc").matches("upload_max_retries").count(), 1);
+    assert_eq!(read(&root, ".bazelrc").matches("build_event_upload").count(), 1);
 }
 
 #[test]

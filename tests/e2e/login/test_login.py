@@ -1,0 +1,138 @@
+# mypy: allow-untyped-decorators
+
+import os
+import pty
+import select
+import subprocess
+import termios
+import textwrap
+import time
+import tty
+import uuid
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from lab.bazel import Bazel
+from lab.machine import own_hosts
+from lab.processes import serving
+from lab.settings import BINARY
+from lab.tasks import wait_for
+
+TIMEOUT_S = 60
+# Nothing listens there.
+OLD = "127.0.0.1:9"
+
+
+def command(home: Path, *words: str, text: str = "", check: bool = True) -> str:
+    done = subprocess.run([BINARY, *words], cwd=home, env={"HOME": str(home)}, input=text, capture_output=True, text=True)
+    assert done.returncode == 0 or not check, done.stderr
+    return done.stdout
+
+
+@contextmanager
+def invitation_to(folder: Path, name: str, address: str = "127.0.0.1", slots: int = 1) -> Iterator[str]:
+    """Runs a new cluster, with a new CA."""
+    folder.mkdir(exist_ok=True)
+    hosts = [f"--{flag}={address}" for flag in ("listen", "bind_host", "advertise_host")]
+    flags = [f"--cache_dir={folder}/cache", "--cache_size=1GiB", *([f"--bucket={folder}/bucket"] if slots else [])]
+    command(folder, "init", *hosts, *flags, "--autojoin_udp=false", f"--tls_names={name}", f"--worker_slots={slots}")
+    with serving(folder / "node.log", BINARY, f"--config={folder}/buildbuildbuild-cluster/this-machine.env", *hosts):
+        yield wait_for("an invitation", lambda: command(folder, "token", "create", "dev/a", "--invitation", check=False).strip())
+
+
+@pytest.fixture(scope="module", params=[7, 8, 9])
+def bazel(request: pytest.FixtureRequest, work: Path) -> Iterator[Bazel]:
+    folder = work / f"home-{request.param}" / "project"
+    folder.mkdir(parents=True)
+    (folder / "MODULE.bazel").touch()
+    (folder / "BUILD").write_text('genrule(name = "copy", srcs = ["in"], outs = ["out"], cmd = "cp $< $@")')
+    with closing(Bazel(request.param, folder)) as bazel:
+        bazel.command.remove("--nohome_rc")
+        yield bazel
+
+
+def log_in(bazel: Bazel, invitation: str) -> str:
+    said = command(bazel.workspace.parent, "login", "-", "--bazelrc", text=invitation)
+    if "bazel shutdown" in said:
+        bazel.close()
+    return said
+
+
+def build(bazel: Bazel, workspace_line: str = "", *flags: str) -> str:
+    """Returns the line that says where the action ran."""
+    (bazel.workspace / ".bazelrc").write_text(workspace_line)
+    (bazel.workspace / "in").write_text(str(uuid.uuid4()))
+    said = bazel.run("build", "--bes_upload_mode=wait_for_upload_complete", *flags, "//:copy").stderr
+    assert [line for line in said.splitlines() if "WARNING" in line and "discarding analysis cache" not in line] == []
+    return next(line for line in said.splitlines() if line.startswith("INFO:") and " process" in line)
+
+
+def test_the_lines_override_other_services_and_outlast_a_new_ca(bazel: Bazel, tmp_path: Path) -> None:
+    with invitation_to(tmp_path / "first", "localhost") as invitation:
+        assert "shutdown" not in log_in(bazel, invitation) + log_in(bazel, invitation)
+        for scheme in ("grpc", "http"):
+            assert "1 remote" in build(bazel, f"build --remote_cache={scheme}://{OLD}")
+        assert "remote" not in build(bazel, "", "--config=no-cluster")
+    with invitation_to(tmp_path / "only-a-cache", "localhost", slots=0) as invitation:
+        assert "bazel shutdown" in log_in(bazel, invitation)
+        assert "remote" not in build(bazel, f"build --remote_executor=grpc://{OLD}")
+
+
+def test_an_ipv6_address_works(bazel: Bazel, tmp_path: Path) -> None:
+    with invitation_to(tmp_path, "::1", "::1") as invitation:
+        assert ".netrc" in log_in(bazel, invitation)
+        bazel.close()
+        assert "1 remote" in build(bazel)
+
+
+def test_a_name_that_bazel_cannot_use_breaks_no_build(bazel: Bazel, tmp_path: Path) -> None:
+    own_hosts(tmp_path, "build_cluster")
+    (bazel.workspace.parent / ".bazelrc").write_text("")
+    with invitation_to(tmp_path, "build_cluster") as invitation:
+        assert "Bazel cannot use the name build_cluster" in log_in(bazel, invitation)
+        assert "token:dev/a" in command(bazel.workspace.parent, "whoami")
+        assert "remote" not in build(bazel)
+
+
+@contextmanager
+def prompt(home: Path) -> Iterator[int]:
+    """Gives the terminal of a `login`, which must succeed, restore its mode and leave nothing for the shell."""
+    keyboard, terminal = pty.openpty()
+    mode = termios.tcgetattr(terminal)
+    with subprocess.Popen([BINARY, "login", "-"], stdin=terminal, stdout=terminal, env={"HOME": str(home)}) as login:
+        try:
+            await_text(keyboard, "Paste the invitation")
+            yield keyboard
+            assert login.wait(TIMEOUT_S) == 0
+        finally:
+            login.kill()
+    assert termios.tcgetattr(terminal) == mode
+    tty.setcbreak(terminal, termios.TCSANOW)
+    assert select.select([terminal], [], [], 0)[0] == []
+
+
+def await_text(keyboard: int, text: str) -> None:
+    shown = b""
+    while text.encode() not in shown:
+        assert select.select([keyboard], [], [], TIMEOUT_S)[0], shown
+        shown += os.read(keyboard, 4096)
+
+
+def test_the_prompt_takes_a_wrapped_invitation(tmp_path: Path) -> None:
+    with invitation_to(tmp_path, "localhost") as invitation:
+        # At the second width, the first line is a valid invitation without a CA.
+        for width in (76, invitation.index(":1234") + 5, 1000):
+            lines = textwrap.wrap(invitation, width, break_on_hyphens=False)
+            with prompt(tmp_path) as keyboard:
+                os.write(keyboard, "\r".join(lines).encode() + b"\r")
+        with prompt(tmp_path) as keyboard:
+            os.write(keyboard, invitation.replace(":1234", ":1234\r").encode())
+            time.sleep(1)  # The user presses Enter after the paste.
+            os.write(keyboard, b"\r")
+        with prompt(tmp_path) as keyboard:
+            os.write(keyboard, f"{invitation[:200]}\r".encode())
+            await_text(keyboard, "Paste the rest")
+            os.write(keyboard, f"{invitation[200:]}\r".encode())
