@@ -35,6 +35,7 @@ mod traces;
 mod units;
 mod values;
 mod web_ui;
+mod webhook;
 mod worker;
 
 pub use access::AccessFlags;
@@ -63,3 +64,4 @@ pub use subcommand::{BucketAction, BucketArgs, DeployArgs, DoctorArgs, InitArgs,
 pub use units::format_duration;
 pub use values::RequiredHeader;
 pub use web_ui::{WebUiFlags, WebUiMode};
+pub use webhook::WebhookUrl;

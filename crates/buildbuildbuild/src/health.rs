@@ -1,5 +1,5 @@
 //! Monitors the node's health. It keeps one list of current problems ([`Finding`]), which the log,
-//! `status`, `/healthz`, the web UI, the metrics and `doctor` show.
+//! `status`, `/healthz`, the web UI, the metrics, the webhook and `doctor` show.
 //!
 //! Each submodule watches one component and calls [`NodeHealth::report`]. [`kinds`] lists all
 //! possible findings.
@@ -12,12 +12,14 @@ mod findings;
 mod fleet;
 mod history;
 pub(crate) mod kinds;
+mod machines;
 pub(crate) mod open_ports;
 mod peers;
 mod policy;
 mod records;
 mod shortcut_bans;
 mod tools;
+mod webhook;
 mod workers;
 
 use std::{
@@ -34,7 +36,7 @@ use bbb_bucket::Bucket;
 use bbb_disk::Disk;
 use bbb_distrust::Distrust;
 use bbb_lifecycle::TaskGroup;
-use bbb_membership::ClusterView;
+use bbb_membership::{ClusterView, MemberAlerts};
 use bbb_port::{Admission, ClientTls, Health, HealthState};
 use bbb_row_archive::RowArchive;
 use bbb_sync::lock;
@@ -50,6 +52,7 @@ use self::{
     fleet::Fleet,
     kinds::FindingKind,
     peers::PeerCheck,
+    webhook::Webhook,
     workers::{WorkerCheck, WorkerSample},
 };
 pub(crate) use self::{
@@ -81,6 +84,9 @@ pub(crate) struct NodeHealth {
     /// Since when the bucket fails reads, and not only writes.
     bucket_down_since: Arc<Mutex<Option<Instant>>>,
     identities: Option<Arc<Identities>>,
+    /// What this node tells the other members about the machines and the webhook.
+    alerts: watch::Sender<Arc<MemberAlerts>>,
+    webhook: Option<Webhook>,
 }
 
 /// The components that the health checks watch.
@@ -98,7 +104,14 @@ pub(crate) struct HealthSources {
 
 impl NodeHealth {
     /// Keeps the findings up to date until `tasks` stops.
-    pub(crate) fn start(settings: &Settings, sources: HealthSources, tasks: &TaskGroup) -> Self {
+    ///
+    /// # Errors
+    /// If the client for `--webhook` cannot be set up.
+    pub(crate) fn start(
+        settings: &Settings,
+        sources: HealthSources,
+        tasks: &TaskGroup,
+    ) -> anyhow::Result<Self> {
         let HealthSources { disk, bucket, peers, telemetry, scheduler, distrust, rows, identities } =
             sources;
         let this = Self {
@@ -111,7 +124,13 @@ impl NodeHealth {
             bucket_check_began: bucket.as_ref().map(|_| watch::Sender::new(Instant::now())),
             bucket_down_since: Arc::default(),
             identities,
+            alerts: peers.as_ref().map(|peers| peers.alerts.clone()).unwrap_or_default(),
+            webhook: Webhook::new(settings)?,
         };
+        if let Some(webhook) = &this.webhook {
+            webhook.start(&settings.cache_dir, &this, tasks);
+        }
+        tasks.spawn_until_stop("machines health", machines::watch(this.clone()));
         tasks
             .spawn_until_stop("disk probe", disk::watch_for_hangs(Arc::clone(&disk), this.clone()));
         let watching = disk::watch(disk, bucket.is_some(), this.clone());
@@ -139,17 +158,19 @@ impl NodeHealth {
         let stop = tasks.stop();
         tasks.spawn("health", async move {
             while stop.until_requested(sleep(UPDATE_EVERY)).await.is_some() {
-                health.report(&kinds::NO_PEERS, peer_check.as_mut().and_then(PeerCheck::problem));
-                health.report(&kinds::UNFIT, peer_check.as_ref().and_then(PeerCheck::unfit));
-                health.report(
-                    &kinds::NODE_UNREACHABLE,
-                    peer_check.as_ref().and_then(PeerCheck::unreachable),
-                );
+                if let Some(peer_check) = &mut peer_check {
+                    peer_check.report(&health);
+                }
                 let slots = own_slots + lock(&health.fleet).external_slots;
                 health.check_workers(&mut workers, slots, telemetry.metrics.refusals());
             }
         });
-        this
+        Ok(this)
+    }
+
+    /// The route of `status --test_webhook`.
+    pub(crate) fn routes(&self) -> axum::Router {
+        webhook::routes(self.webhook.clone())
     }
 
     /// Sets the finding of this kind, with what was observed, or clears it. A cause is lowercase
@@ -257,10 +278,25 @@ impl NodeHealth {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         // A query keeps the bucket's check running for a while.
         self.healthz.query();
+        self.known_findings()
+    }
+
+    /// Like [`Self::findings`], but causes no request to the bucket.
+    fn known_findings(&self) -> Vec<Finding> {
         let view = self.view();
+        let alerts = Arc::clone(&self.alerts.borrow());
         let fleet = lock(&self.fleet);
         let own = |kind: &FindingKind| self.diagnosis(kind);
-        findings::merge(&self.name, own, view.as_deref(), |finding| fleet.add_to(finding))
+        findings::merge(&self.name, own, &alerts, view.as_deref(), |finding| fleet.add_to(finding))
+    }
+
+    /// Changes what this node tells the other members.
+    fn advertise(&self, change: impl FnOnce(&mut MemberAlerts)) {
+        self.alerts.send_if_modified(|alerts| {
+            let before = Arc::clone(alerts);
+            change(Arc::make_mut(alerts));
+            *alerts != before
+        });
     }
 
     /// How many workers have a finding, as the scheduler knows it.

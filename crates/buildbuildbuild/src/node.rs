@@ -93,7 +93,7 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     let calls = RunningCalls { on_worker, ..RunningCalls::default() };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
-    let health = start_health(&settings, &stores, &components, groups);
+    let health = start_health(&settings, &stores, &components, groups)?;
     if let Some(capabilities) = &capabilities {
         health.watch_sandbox(capabilities, &groups.services);
     }
@@ -179,12 +179,13 @@ fn start_health(
     stores: &NodeStores,
     components: &Components,
     groups: &TaskGroups,
-) -> NodeHealth {
+) -> anyhow::Result<NodeHealth> {
     let peers =
         stores.membership.as_ref().zip(settings.cluster.as_ref()).map(|(membership, flags)| {
             PeerSources {
                 view: membership.view(),
                 unfit: membership.unfit(),
+                alerts: membership.alerts(),
                 mark: membership.mark(),
                 ring: membership.ring().clone(),
                 has_join_list: !flags.join.is_empty(),
@@ -200,13 +201,13 @@ fn start_health(
         rows: stores.insight.compacted_archive(),
         identities: stores.identities.clone(),
     };
-    let health = NodeHealth::start(settings, sources, &groups.services);
+    let health = NodeHealth::start(settings, sources, &groups.services)?;
     let tier = stores.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
     if let Some(tier) = tier.filter(|tier| tier.is_meeting()) {
         let has_list = settings.cluster.as_ref().is_some_and(|flags| flags.autojoin_s3.is_some());
         health.report_start(async move { tier.meet_others(has_list).await }, &groups.services);
     }
-    health
+    Ok(health)
 }
 
 fn load_sources(

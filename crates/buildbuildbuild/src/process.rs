@@ -30,10 +30,11 @@ pub fn conceal_secrets(flags: &Flags) {
             |setting: &&RawSetting| matches!(&setting.origin, Origin::Variable(it) if it == name);
         // A variable that the command line overrides is not in `secrets`, so variables are also
         // judged by their names.
-        let is_header = name.to_ascii_uppercase().contains("HEADER");
+        let is_credential =
+            ["HEADER", "WEBHOOK"].iter().any(|it| name.to_ascii_uppercase().contains(it));
         let is_cloud_key = CloudVariable::named(name).is_some_and(|(_, kind)| kind.is_secret());
         secrets.iter().any(sets)
-            || is_header
+            || is_credential
             || is_cloud_key
             || bbb_platform::redacted(name, value) != value
     };

@@ -101,7 +101,7 @@ fn is_secret_variable(name: &str) -> bool {
 pub(crate) fn without_secret(flag: &str, value: &str) -> String {
     match (flag, value.split_once('=')) {
         // A pattern to redact may be the secret itself.
-        ("secret_key" | "redact", _) => HIDDEN.to_owned(),
+        ("secret_key" | "webhook" | "redact", _) => HIDDEN.to_owned(),
         _ if is_secret_variable(flag) => HIDDEN.to_owned(),
         // The user has put the JSON key itself where its path belongs.
         ("GOOGLE_APPLICATION_CREDENTIALS", _) if value.contains("private_key") => HIDDEN.to_owned(),

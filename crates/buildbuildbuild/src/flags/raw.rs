@@ -358,6 +358,10 @@ pub struct Flags {
     /// Header for the collector, repeatable [default: none]
     #[arg(long, value_name = "NAME=VALUE", help_heading = LOG)]
     pub otlp_header: Vec<String>,
+    /// Slack-compatible webhook that gets each finding when it begins and ends; a secret [default:
+    /// none]
+    #[arg(long, value_name = "URL", help_heading = LOG)]
+    pub webhook: Option<String>,
 
     /// Where each value above comes from.
     #[arg(skip)]
@@ -384,4 +388,4 @@ const CLUSTER: &str = "Cluster";
 const ACCESS: &str = "Access";
 const ACTIONS: &str = "Actions";
 const EVENTS: &str = "Build events";
-const LOG: &str = "Log and traces";
+const LOG: &str = "Log, traces and alerts";

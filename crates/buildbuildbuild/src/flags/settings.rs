@@ -39,6 +39,7 @@ use super::values::{
     platform,
 };
 use super::web_ui::WebUiFlags;
+use super::webhook::{self, WebhookUrl};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,6 +125,8 @@ pub struct Settings {
     pub log_format: LogFormat,
     /// The OpenTelemetry collector for traces.
     pub traces: Option<bbb_telemetry::TraceSettings>,
+    /// Where findings are posted.
+    pub webhook: Option<WebhookUrl>,
     /// Processors that this process may use.
     pub cores: usize,
     /// Memory in bytes that this process may use.
@@ -210,6 +213,7 @@ impl Settings {
             log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
             log_format: log_format(flags)?,
             traces: traces::resolve(flags)?,
+            webhook: webhook::resolve(flags)?,
             cores: machine.cores,
             machine_memory_bytes: machine.memory_bytes,
             notes,

@@ -1,7 +1,7 @@
 //! Environment variables that shorten the node's long waits, so that end-to-end tests need not sit
-//! through them.
+//! through them, and one that moves the roster.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 /// A variable whose value divides some durations.
 #[derive(Clone, Copy)]
@@ -14,6 +14,13 @@ pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
 pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
 /// Divides the time for which the tag of an image is not looked up again.
 pub(crate) const TAGS: Speedup = Speedup("BBB_TEST_TAG_SPEEDUP");
+/// Divides the waits of the findings about machines, and of the webhook.
+pub(crate) const ALERTS: Speedup = Speedup("BBB_TEST_ALERT_SPEEDUP");
+
+/// Where the node reads its roster. The nodes of a test share one machine.
+pub(crate) fn roster_file() -> PathBuf {
+    std::env::var_os("BBB_TEST_ROSTER").map_or_else(|| crate::roster::FILE.into(), PathBuf::from)
+}
 
 impl Speedup {
     /// `usual` itself, unless the variable holds a number above 1.

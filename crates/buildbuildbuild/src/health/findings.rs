@@ -1,9 +1,12 @@
 //! Merges the health findings of this node, of other members (from gossip) and of workers (from the
 //! scheduler) into the one list that operators see.
 
-use bbb_membership::{ClusterView, MemberLoad};
+use bbb_membership::{ClusterView, MemberAlerts, MemberLoad};
 
-use super::kinds::{self, FindingKind};
+use super::{
+    kinds::{self, FindingKind},
+    machines,
+};
 
 /// How many nodes a title names.
 pub(super) const MAX_NAMED: usize = 3;
@@ -16,7 +19,7 @@ pub(super) struct Diagnosis {
 }
 
 /// A current health problem of one or more nodes, with its cause and remedy.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Finding {
     pub(crate) kind: &'static FindingKind,
     /// The names of the nodes and external workers that have it.
@@ -66,14 +69,22 @@ pub(super) const fn advertises(load: &MemberLoad, kind: &FindingKind) -> bool {
 }
 
 /// Merges the findings of the node `name`, whose diagnoses `own` gives, with those of the other
-/// members. `add_workers` completes each finding with what the scheduler knows.
+/// members. `alerts` are that node's. `add_workers` completes each finding with what the scheduler
+/// knows.
 pub(super) fn merge(
     name: &str,
     own: impl Fn(&FindingKind) -> Option<Diagnosis>,
+    alerts: &MemberAlerts,
     view: Option<&ClusterView>,
     add_workers: impl Fn(&mut Finding),
 ) -> Vec<Finding> {
     let findings = kinds::ALL.iter().map(|&kind| {
+        if machines::KINDS.contains(&kind) {
+            let others = view.into_iter().flat_map(ClusterView::others);
+            let all = others.flat_map(|it| &it.properties.alerts.machines).chain(&alerts.machines);
+            let (nodes, cause) = machines::describe(all.filter(|it| it.kind == kind.id));
+            return Finding { kind, nodes, cause, remedy: kind.remedy.to_owned() };
+        }
         let (cause, remedy) = match own(kind) {
             Some(Diagnosis { cause, remedy }) => (Some(cause), remedy),
             None => (None, kind.remedy.to_owned()),

@@ -1,7 +1,10 @@
 //! The health check of all workers. Every node polls the scheduler for their state, so that
 //! `status` on any node can name a bad worker and the cause.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bbb_platform::WRONG_DEFAULT_IMAGE;
 use bbb_scheduler::{Snapshot, WorkerState, is_external};
@@ -39,6 +42,8 @@ pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
 pub(super) struct Fleet {
     /// The slots of external workers, which `ClusterView` does not list.
     pub(super) external_slots: u64,
+    /// The `--node_name` of each external worker.
+    pub(super) external_names: BTreeSet<String>,
     /// The queued and running actions of the cluster if this node is the leader, and otherwise 0.
     pub(super) scheduled_here: usize,
     /// The cluster-wide findings, which only the leader reports as its own, each with its cause.
@@ -84,6 +89,9 @@ impl Fleet {
         };
         Self {
             external_slots: external.map(|offer| u64::from(offer.slots)).sum(),
+            external_names: (workers.iter())
+                .filter_map(|it| Some(it.offer.name.split_once('@')?.0.to_owned()))
+                .collect(),
             scheduled_here: if is_leader { queued + executing } else { 0 },
             leader_findings: vec![
                 (&kinds::TOOLS_DIFFER, tools::difference(using_default_tools)),

@@ -82,6 +82,10 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &NODE_UNREACHABLE,
     &NEAR_LIMIT,
     &COMPACTION_BEHIND,
+    &NODE_REFUSED,
+    &MACHINE_MISSING,
+    &MACHINE_UNLISTED,
+    &MACHINE_BEHIND,
 ];
 
 /// The kind with this id, unless only a later release knows it.
@@ -420,6 +424,42 @@ pub(crate) const COMPACTION_BEHIND: FindingKind = FindingKind {
     severity: Severity::Warning,
     title: "Recorded rows are not compacted in time, so indexes grow and the Parquet files lack rows",
     remedy: "Search the nodes' logs for \"compact\" and \"damaged segment\". Without such lines, the nodes lack CPU or the bucket is slow.",
+};
+
+pub(crate) const NODE_REFUSED: FindingKind = FindingKind {
+    bit: 1 << 46,
+    id: "node_refused",
+    state: HealthState::Degraded("node refused"),
+    severity: Severity::Warning,
+    title: "A node that gossips cannot form one cluster with {nodes}",
+    remedy: "Give all nodes the same release and --bucket, or give that node another --cluster_name.",
+};
+
+pub(crate) const MACHINE_MISSING: FindingKind = FindingKind {
+    bit: 1 << 47,
+    id: "machine_missing",
+    state: HealthState::Degraded("machine missing"),
+    severity: Severity::Warning,
+    title: "The cluster has lost {nodes}",
+    remedy: "Start the machine or its service, and read its log. If deploy has installed it and it is gone for good, run deploy --remove HOST.",
+};
+
+pub(crate) const MACHINE_UNLISTED: FindingKind = FindingKind {
+    bit: 1 << 48,
+    id: "machine_unlisted",
+    state: HealthState::Degraded("machine unlisted"),
+    severity: Severity::Warning,
+    title: "The machines of deploy do not include {nodes}, so no change of settings gets there",
+    remedy: "Run deploy HOST to add the machine, or deploy --remove HOST. Give --preemptible to nodes that an autoscaler starts.",
+};
+
+pub(crate) const MACHINE_BEHIND: FindingKind = FindingKind {
+    bit: 1 << 49,
+    id: "machine_behind",
+    state: HealthState::Degraded("machine behind"),
+    severity: Severity::Warning,
+    title: "The settings of the last deploy are missing on {nodes}",
+    remedy: "Run deploy again once the machine can be reached.",
 };
 
 #[cfg(test)]

@@ -1,14 +1,18 @@
 //! The health checks of a node's place in its cluster: it has failed to join, it cannot reach
-//! another node, or it has stepped aside.
+//! or admit another node, or it has stepped aside.
 
 use std::{sync::Arc, time::Duration};
 
 use bbb_bucket::NodeMark;
-use bbb_membership::{ClusterView, KeyRing};
+use bbb_membership::{ClusterView, KeyRing, MemberAlerts, MemberId};
 use bbb_scheduler::findings::Unfitness;
 use tokio::{sync::watch, time::Instant};
 
-use super::findings::{MAX_NAMED, joined};
+use super::{
+    NodeHealth,
+    findings::{MAX_NAMED, joined},
+    kinds,
+};
 
 /// How long a node with `--join` may be alone after its start.
 const JOIN_WITHIN: Duration = Duration::from_secs(10);
@@ -19,6 +23,7 @@ const MISMATCH_COUNTS_FOR: Duration = Duration::from_secs(60);
 pub(crate) struct PeerSources {
     pub(crate) view: watch::Receiver<Arc<ClusterView>>,
     pub(crate) unfit: watch::Receiver<Option<Unfitness>>,
+    pub(crate) alerts: watch::Sender<Arc<MemberAlerts>>,
     /// The object that a check of the bucket may rewrite.
     pub(crate) mark: NodeMark,
     pub(crate) ring: KeyRing,
@@ -46,19 +51,16 @@ impl PeerCheck {
         }
     }
 
-    /// Why this node sends its clients away.
-    pub(super) fn unfit(&self) -> Option<String> {
-        self.sources.unfit.borrow().clone().filter(Unfitness::sends_clients_away).map(|it| it.cause)
+    pub(super) fn report(&mut self, health: &NodeHealth) {
+        health.report(&kinds::NO_PEERS, self.why_alone());
+        let unfit = self.sources.unfit.borrow().clone().filter(Unfitness::sends_clients_away);
+        health.report(&kinds::UNFIT, unfit.map(|it| it.cause));
+        let view = Arc::clone(&self.sources.view.borrow());
+        health.report(&kinds::NODE_UNREACHABLE, named_errors(view.unreachable()));
+        health.report(&kinds::NODE_REFUSED, named_errors(view.refused()));
     }
 
-    /// The nodes that gossip with this one, but fail its introductions.
-    pub(super) fn unreachable(&self) -> Option<String> {
-        let view = self.sources.view.borrow();
-        let named = view.unreachable().iter().take(MAX_NAMED);
-        joined(named.map(|(id, error)| format!("node {} at {}: {error}", id.name, id.port)))
-    }
-
-    pub(super) fn problem(&mut self) -> Option<String> {
+    fn why_alone(&mut self) -> Option<String> {
         let mismatches = self.sources.ring.mismatches();
         if std::mem::replace(&mut self.mismatches, mismatches) != mismatches {
             self.last_mismatch = Some(Instant::now());
@@ -79,4 +81,9 @@ impl PeerCheck {
         };
         Some(why.to_owned())
     }
+}
+
+fn named_errors(nodes: &[(MemberId, String)]) -> Option<String> {
+    let named = nodes.iter().take(MAX_NAMED);
+    joined(named.map(|(id, error)| format!("node {} at {}: {error}", id.name, id.port)))
 }

@@ -20,8 +20,8 @@ use bbb_lifecycle::TaskGroup;
 use bbb_logs::LocalLogs;
 use bbb_membership::{
     BucketDiscovery, ClusterView, Discovery, DiscoveryContext, JoinList, KeyRing, ListedNodes,
-    MemberId, MemberLoad, MemberProperties, MembershipHandle, NodeTls, OwnProperties, PacketCipher,
-    RefusalLog, SealPurpose, Sealer, UdpAnnouncer,
+    MemberAlerts, MemberId, MemberLoad, MemberProperties, MembershipHandle, NodeTls, OwnProperties,
+    PacketCipher, RefusalLog, SealPurpose, Sealer, UdpAnnouncer,
 };
 use bbb_node_rpc::{
     Connections, Fitness, FitnessSources, Introductions, LocalNode, NodeServer, NodeService,
@@ -59,6 +59,7 @@ pub(crate) struct Membership {
 struct AdvertisedProperties {
     fixed: MemberProperties,
     load: watch::Sender<MemberLoad>,
+    alerts: watch::Sender<Arc<MemberAlerts>>,
     is_leaving: AtomicBool,
     /// Why the node has stepped aside.
     unfit: watch::Sender<Option<Unfitness>>,
@@ -76,7 +77,13 @@ impl AdvertisedProperties {
         };
         let load = watch::Sender::new(MemberLoad::default());
         let is_leaving = AtomicBool::new(false);
-        Self { fixed, load, is_leaving, unfit: watch::Sender::default() }
+        Self {
+            fixed,
+            load,
+            alerts: watch::Sender::default(),
+            is_leaving,
+            unfit: watch::Sender::default(),
+        }
     }
 
     fn properties(&self) -> MemberProperties {
@@ -84,6 +91,7 @@ impl AdvertisedProperties {
         let unfit = self.unfit.borrow().clone().filter(|_| !is_stopping).map(|it| it.cause);
         MemberProperties {
             load: *self.load.borrow(),
+            alerts: Arc::clone(&self.alerts.borrow()),
             is_leaving: is_stopping || unfit.is_some(),
             unfit,
             ..self.fixed.clone()
@@ -276,6 +284,11 @@ impl Membership {
     /// Where to publish the load that this node advertises.
     pub(crate) fn load(&self) -> watch::Sender<MemberLoad> {
         self.advertised.load.clone()
+    }
+
+    /// Where to publish the alerts that this node advertises.
+    pub(crate) fn alerts(&self) -> watch::Sender<Arc<MemberAlerts>> {
+        self.advertised.alerts.clone()
     }
 
     /// The cluster's keys.

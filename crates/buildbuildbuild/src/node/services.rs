@@ -286,6 +286,7 @@ impl ServiceDependencies<'_> {
         };
         state
             .routes()
+            .merge(self.health.routes())
             .merge(self.images.routes(gate.clone(), Arc::clone(self.distrust)))
             .merge(identities::routes(gate.clone(), settings, self.scheduler.clone()))
             .merge(distrust::cutoff_routes(

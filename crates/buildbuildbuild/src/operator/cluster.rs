@@ -131,7 +131,7 @@ fn member(member: &Member) -> Value {
 
 /// A node that has left the cluster or was lost. Its keys differ from a member's, so that scripts
 /// that search the page for members do not count it.
-fn departure(Departure { id, at, was_announced }: &Departure) -> Value {
+fn departure(Departure { id, at, was_announced, .. }: &Departure) -> Value {
     json!({
         "node": &*id.name,
         "at_ms": Timestamp::from(*at).0 / 1000,

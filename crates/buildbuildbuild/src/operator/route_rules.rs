@@ -30,6 +30,7 @@ pub(crate) static RULES: &[RouteRule] = &[
     (Method::PUT, "/distrust/writer", Everywhere(Rights::ADMIN)),
     (Method::DELETE, "/distrust/writer", Everywhere(Rights::ADMIN)),
     (Method::PUT, "/forget", Everywhere(Rights::ADMIN)),
+    (Method::PUT, "/webhook/test", Everywhere(Rights::ADMIN)),
     (Method::GET, "/access/tokens", Everywhere(Rights::ADMIN)),
     (Method::PUT, "/access/tokens", Everywhere(Rights::ADMIN)),
     (Method::DELETE, "/access/tokens", Everywhere(Rights::ADMIN)),

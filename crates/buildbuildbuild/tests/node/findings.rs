@@ -2,7 +2,12 @@
 //! page, the metrics and `doctor`. Only a fault of the node's own disk takes the node out of
 //! service (503 from `/healthz`).
 
-use std::{fs, io::Write as _, net::TcpStream, process::Command};
+use std::{
+    fs,
+    io::Write as _,
+    net::{TcpListener, TcpStream},
+    process::Command,
+};
 
 use bbb_reapi::proto::reapi;
 use serde_json::Value;
@@ -10,6 +15,7 @@ use serde_json::Value;
 use crate::{
     isolation::command_after,
     rig::{Files, Node},
+    servers::http_server,
 };
 
 const BINARY: &str = env!("CARGO_BIN_EXE_buildbuildbuild");
@@ -236,4 +242,29 @@ async fn a_node_near_its_limit_of_connections_says_so_and_stays_ready() {
     }
     node.await_text("/index.json", "busy connections, and the limit is 200").await;
     assert_eq!(node.get("/healthz").await.0, 200);
+}
+
+#[tokio::test]
+async fn a_test_of_the_webhook_gives_its_answer_and_never_its_url() {
+    let hook = http_server(|head| {
+        let path = head.split(' ').nth(1).unwrap();
+        let status = if path == "/hunter2" { "200 OK" } else { "302 Found\r\nlocation: /hunter2" };
+        (status.to_owned(), path.into())
+    });
+    let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    for (url, code, expected) in [
+        (format!("http://{hook}/hunter2"), 0, "has accepted"),
+        (format!("http://{hook}/hunter3"), 1, "has answered 302"),
+        (format!("http://{closed}/hunter2"), 1, "Connection refused"),
+    ] {
+        let node = Node::start(&[&format!("--webhook={url}")]).await;
+        let line = ["status", "--test_webhook", "--server", node.address()];
+        let output = Command::new(BINARY).args(line).output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{text}");
+        assert!(text.contains(expected) && !text.contains("hunter"), "{text}");
+    }
+    let line = ["--listen=127.0.0.1", "--print_config", "--webhook=hooks/hunter2"];
+    let text = String::from_utf8(Command::new(BINARY).args(line).output().unwrap().stderr).unwrap();
+    assert!(text.contains("--webhook=...: use the URL") && !text.contains("hunter"), "{text}");
 }

@@ -16,6 +16,9 @@ pub struct Args {
     /// Exit with 1 if any node has a finding, or this one is stopping
     #[arg(long)]
     check: bool,
+    /// Instead, have the node post a test message to its --webhook
+    #[arg(long = "test_webhook", conflicts_with_all = ["json", "check"])]
+    test_webhook: bool,
     #[command(flatten)]
     server: ServerArgs,
 }
@@ -24,8 +27,12 @@ pub struct Args {
 ///
 /// # Errors
 /// If the node cannot be reached or refuses, or `--check` is given and the cluster is not ok.
-pub(crate) async fn run(Args { json, check, server }: Args) -> anyhow::Result<()> {
+pub(crate) async fn run(Args { json, check, test_webhook, server }: Args) -> anyhow::Result<()> {
     let connection = server.or_administered()?.or_inferred(None)?.connect().await?;
+    if test_webhook {
+        print(&connection.text(Method::PUT, "/webhook/test").await?);
+        return Ok(());
+    }
     let text = connection.text(Method::GET, if json { "/status.json" } else { "/status" }).await?;
     let fails_check = if !check {
         false

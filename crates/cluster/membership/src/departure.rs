@@ -17,6 +17,8 @@ pub struct Departure {
     pub at: SystemTime,
     /// Whether the node announced its stop. Otherwise it died, hangs or cannot be reached.
     pub was_announced: bool,
+    /// Whether the node was stopping or preemptible, so that nobody needs to look after it.
+    pub was_expected: bool,
 }
 
 /// Logs the members of `before` that are not in `after`, and puts them in front of `earlier`.
@@ -35,8 +37,12 @@ pub(crate) fn record<'a>(
         } else {
             tracing::info!(member = %id, "Member lost: it died or cannot be reached; its actions run elsewhere");
         }
-        let was_announced = properties.is_leaving;
-        departures.push(Departure { id: id.clone(), at: SystemTime::now(), was_announced });
+        departures.push(Departure {
+            id: id.clone(),
+            at: SystemTime::now(),
+            was_announced: properties.is_leaving,
+            was_expected: properties.is_stopping() || properties.is_preemptible,
+        });
     }
     if departures.is_empty() {
         return Arc::clone(earlier);

@@ -11,6 +11,7 @@
 //!
 //! This crate knows nothing of gRPC, digests, storage or execution.
 
+mod alerts;
 mod cluster;
 mod departure;
 mod discovery;
@@ -26,6 +27,7 @@ mod seal;
 mod tls;
 mod view;
 
+pub use alerts::{MachineFinding, MemberAlerts, WebhookPost};
 pub use cluster::{
     INTRODUCTION_TIMEOUT, MAX_SEAL_BYTES, MembershipHandle, OwnProperties, PacketCipher, StartError,
 };

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
+use crate::MemberAlerts;
+
 /// A node's identity and addresses, as carried by gossip. [`MemberProperties`] are fetched from the
 /// node directly.
 ///
@@ -48,6 +50,8 @@ pub struct MemberProperties {
     pub is_preemptible: bool,
     /// Usage and health figures, which may be a few seconds old.
     pub load: MemberLoad,
+    /// Its roster's number, its findings about machines, and the messages to the webhook.
+    pub alerts: Arc<MemberAlerts>,
 }
 
 impl MemberProperties {

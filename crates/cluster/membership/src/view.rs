@@ -16,6 +16,7 @@ pub struct ClusterView {
     pub(crate) owner_candidates: Arc<[(usize, u64)]>,
     departures: Arc<[Departure]>,
     unreachable: Arc<[(MemberId, String)]>,
+    refused: Arc<[(MemberId, String)]>,
 }
 
 impl ClusterView {
@@ -44,6 +45,7 @@ impl ClusterView {
             owner_candidates,
             departures: Arc::default(),
             unreachable: Arc::default(),
+            refused: Arc::default(),
         }
     }
 
@@ -63,6 +65,17 @@ impl ClusterView {
     /// comes with the last error.
     pub fn unreachable(&self) -> &[(MemberId, String)] {
         &self.unreachable
+    }
+
+    /// Sets [`Self::refused`].
+    pub(crate) fn with_refused(self, nodes: impl IntoIterator<Item = (MemberId, String)>) -> Self {
+        Self { refused: nodes.into_iter().collect(), ..self }
+    }
+
+    /// The nodes that gossip but are no members, because they or this node have refused the
+    /// introduction. Each comes with the reason.
+    pub fn refused(&self) -> &[(MemberId, String)] {
+        &self.refused
     }
 
     /// The latest nodes that stopped being members, newest first.

@@ -1,7 +1,11 @@
 //! Converts a node's identity and advertised properties between the types of `bbb-membership` and
 //! the `node.proto` messages of the handshake.
 
-use bbb_membership::{ClusterView, MemberId, MemberLoad, MemberProperties};
+use std::sync::Arc;
+
+use bbb_membership::{
+    ClusterView, MachineFinding, MemberAlerts, MemberId, MemberLoad, MemberProperties, WebhookPost,
+};
 pub(crate) use bbb_work_wire::{digest, read_digest};
 
 use crate::proto;
@@ -38,6 +42,7 @@ impl From<MemberProperties> for proto::Properties {
             zone: properties.zone,
             is_preemptible: properties.is_preemptible,
             knows_distinct_times: true,
+            alerts: Some(Arc::unwrap_or_clone(properties.alerts).into()),
             load: Some(proto::Load {
                 running: load.running,
                 queued: load.queued,
@@ -66,6 +71,7 @@ impl From<proto::Properties> for MemberProperties {
             unfit: message.unfit,
             zone: message.zone,
             is_preemptible: message.is_preemptible,
+            alerts: Arc::new(message.alerts.unwrap_or_default().into()),
             load: MemberLoad {
                 running: load.running,
                 queued: load.queued,
@@ -79,6 +85,43 @@ impl From<proto::Properties> for MemberProperties {
                 findings: load.findings,
                 policy: load.policy,
             },
+        }
+    }
+}
+
+impl From<MemberAlerts> for proto::Alerts {
+    fn from(MemberAlerts { deploy, machines, posts }: MemberAlerts) -> Self {
+        let finding = |MachineFinding { kind, machine, cause }| proto::MachineFinding {
+            kind,
+            machine,
+            cause,
+        };
+        let post = |(key, WebhookPost { at_ms, open_title, is_recurring })| {
+            (key, proto::WebhookPost { at_ms, open_title, is_recurring })
+        };
+        Self {
+            deploy,
+            machines: machines.into_iter().map(finding).collect(),
+            has_webhook: posts.is_some(),
+            posts: posts.into_iter().flatten().map(post).collect(),
+        }
+    }
+}
+
+impl From<proto::Alerts> for MemberAlerts {
+    fn from(proto::Alerts { deploy, machines, has_webhook, posts }: proto::Alerts) -> Self {
+        let finding = |proto::MachineFinding { kind, machine, cause }| MachineFinding {
+            kind,
+            machine,
+            cause,
+        };
+        let post = |(key, proto::WebhookPost { at_ms, open_title, is_recurring })| {
+            (key, WebhookPost { at_ms, open_title, is_recurring })
+        };
+        Self {
+            deploy,
+            machines: machines.into_iter().map(finding).collect(),
+            posts: has_webhook.then(|| posts.into_iter().map(post).collect()),
         }
     }
 }

@@ -95,6 +95,7 @@ fn secrets(folder: &Folder) -> Vec<&'static str> {
         (has(&["bucket"]) && folder.needs.bucket_folder.is_none(), "the bucket's credentials"),
         (has(&["tls_key"]), "the key of the TLS certificate"),
         (has(&["registry_config"]), "the registry credentials"),
+        (has(&["webhook"]), "the URL of the webhook"),
         (has(&["policy"]), "the clients' tokens"),
     ];
     all.into_iter().filter_map(|(is_known, secret)| is_known.then_some(secret)).collect()

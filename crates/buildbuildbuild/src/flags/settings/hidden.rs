@@ -64,11 +64,12 @@ pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
 }
 
 /// The flags and variables whose values are credentials.
-const SECRET_SETTINGS: [&str; 6] = [
+const SECRET_SETTINGS: [&str; 7] = [
     "secret_key",
     "required_header",
     "read_only_header",
     "otlp_header",
+    "webhook",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
 ];

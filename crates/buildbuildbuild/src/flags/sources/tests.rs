@@ -92,7 +92,7 @@ fn the_printed_settings_show_origins_and_hide_secrets() {
     let key = [("BBB_SECRET_KEY", "hunter2-K3yR0XbW9Zq7LmT2vNs8JdYc5HfPa1Ge4uQw6Ei")];
     let file = "required_header=a=hunter2\nread_only_header=a=hunter22\notlp_header=b=hunter2\n\
                 platform=token=hunter2\nredact=hunter2\nAWS_SECRET_ACCESS_KEY=hunter2\n\
-                max_action_timeout=1.5s";
+                max_action_timeout=1.5s\nwebhook=https://hooks/hunter2";
     let flags = parse(&line, &key, file.as_bytes()).unwrap();
     let text = flags::describe(&flags, &resolve(&flags).unwrap(), &Machine::default());
     assert!(!text.contains("hunter"), "{text}");

@@ -157,6 +157,7 @@ fn machine(terminal: &mut Terminal) {
 }
 
 fn builds(terminal: &mut Terminal, old: &str, new: &str, registry: &str) {
+    terminal.run("!status --test_webhook", "this node has no --webhook");
     terminal.run("status --json --check", r#""ok": true"#);
     terminal.run(&format!("log blobs/{}/3", Digest::of(Function::Sha256, b"old").hex()), "old");
     terminal.run(&format!("why {new} --against={old}"), "+ new");

@@ -65,6 +65,8 @@ struct LiveNode {
     is_failure_logged: bool,
     /// The last error, once the node has been unreachable for longer than its grace period.
     lasting_error: Option<String>,
+    /// Why the last introduction was refused.
+    refusal: Option<String>,
 }
 
 impl Admission {
@@ -117,6 +119,7 @@ impl Admission {
         let Some(node) = self.nodes.get_mut(id) else { return };
         node.is_in_flight = false;
         node.lasting_error = None;
+        node.refusal = None;
         match outcome {
             Ok(properties) => node.admit(id, properties, now, jitter),
             Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
@@ -126,6 +129,7 @@ impl Admission {
                 }
                 node.is_failure_logged = true;
                 node.properties = None;
+                node.refusal = Some(reason);
                 node.due = now + REFUSED_RETRY_INTERVAL;
             }
         }
@@ -175,6 +179,11 @@ impl Admission {
         self.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.lasting_error.clone()?)))
     }
 
+    /// See [`ClusterView::refused`](crate::ClusterView::refused).
+    pub(super) fn refused(&self) -> impl Iterator<Item = (MemberId, String)> {
+        self.nodes.iter().filter_map(|(id, node)| Some((id.clone(), node.refusal.clone()?)))
+    }
+
     pub(super) fn members(&self) -> impl Iterator<Item = Member> {
         self.nodes.iter().filter_map(|(id, node)| {
             Some(Member { id: id.clone(), properties: node.properties.clone()? })
@@ -205,6 +214,7 @@ impl LiveNode {
             sent_stale_properties: false,
             is_failure_logged: false,
             lasting_error: None,
+            refusal: None,
         }
     }
 

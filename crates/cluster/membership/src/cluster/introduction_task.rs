@@ -12,7 +12,8 @@ use tokio::{
 
 use super::{INTRODUCTION_TIMEOUT, LiveNodes, OwnProperties, admission::Admission};
 use crate::{
-    ClusterView, Introduce, IntroduceError, Member, MemberId, MemberLoad, MemberProperties,
+    ClusterView, Introduce, IntroduceError, Member, MemberAlerts, MemberId, MemberLoad,
+    MemberProperties,
 };
 
 /// The minimum interval between view updates that only change load.
@@ -46,6 +47,7 @@ struct UrgentState {
     is_unfit: bool,
     /// The fingerprint of the policy file.
     policy: Option<u64>,
+    alerts: Arc<MemberAlerts>,
 }
 
 /// The inputs and the output of the task.
@@ -104,7 +106,7 @@ impl IntroductionTask {
             if is_leaving && running.is_empty() {
                 self.has_announced_leaving.send_replace(true);
             }
-            let view = ClusterView::new(me, admission.members());
+            let view = ClusterView::new(me, admission.members()).with_refused(admission.refused());
             self.publish(view.with_unreachable(admission.unreachable()), is_load_due);
         }
     }
@@ -125,6 +127,7 @@ impl IntroductionTask {
             has_bucket_faults: bucket_faults > 0,
             is_unfit: me.properties.unfit.is_some(),
             policy,
+            alerts: Arc::clone(&me.properties.alerts),
         }
     }
 
