@@ -35,6 +35,7 @@ mod traces;
 mod units;
 mod values;
 mod web_ui;
+mod webhook;
 mod worker;
 
 pub use access::AccessFlags;
@@ -67,3 +68,4 @@ pub use units::format_duration;
 pub(crate) use units::parse_bytes;
 pub use values::RequiredHeader;
 pub use web_ui::{WebUiFlags, WebUiMode};
+pub use webhook::WebhookUrl;
