@@ -11,14 +11,14 @@ from lab.buckets import KEYS, s3_server
 from lab.machine import add_programs, own_hosts
 from lab.settings import BINARY
 
-from .machines import OWN_ADDRESS, Machines
-from .people import NAME, Shell
+from .machines import CLUSTER_ADDRESSES, OWN_ADDRESS, Machines
+from .people import Shell
 
 
 @pytest.fixture
 def machines(work: Path) -> Iterator[Machines]:
     names = "".join(f"10.9.0.{number} node{number}\n" for number in range(1, 5))
-    own_hosts(work, more_lines=names + "".join(f"10.9.0.{number} {NAME}\n" for number in range(1, 4)))
+    own_hosts(work, more_lines=names + CLUSTER_ADDRESSES)
     (add_programs(work) / "buildbuildbuild").symlink_to(BINARY)
     with Machines(work) as machines:
         yield machines

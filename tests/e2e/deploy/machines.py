@@ -12,6 +12,8 @@ from lab.settings import CLIENTS
 from lab.tasks import wait_for
 
 OWN_ADDRESS = "10.9.0.254"
+NAME = "builds.example.com"
+CLUSTER_ADDRESSES = "".join(f"10.9.0.{number} {NAME}\n" for number in range(1, 4))
 CGROUPS = Path("/sys/fs/cgroup")
 # A machine's root is no root outside of it.
 NSPAWN_FLAGS = "--private-users=pick --private-users-ownership=chown --register=no --keep-unit"
@@ -94,7 +96,8 @@ class Machines(ExitStack):
         cgroup.mkdir()
         call("tar", "-xf", CLIENTS / "machines/debian.tar", "-C", root, "--exclude=./dev/*")
         shutil.copy(self._folder / "key.pub", root / "etc")
-        (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n")
+        (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {name}\n{CLUSTER_ADDRESSES}")
+        (root / "etc/host.conf").write_text("multi on\n")
         boot = f"systemd-nspawn --boot --directory={root} --machine={name} --network-bridge=lan --console=pipe {NSPAWN_FLAGS}"
         nspawn = self.enter_context(serving(self._folder / f"{name}.log", "sh", "-c", f"echo $$ >{cgroup}/cgroup.procs && exec {boot}"))
 

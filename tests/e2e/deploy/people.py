@@ -12,10 +12,9 @@ from lab.bazel import Bazel
 from lab.manual import printed
 from lab.tasks import wait_for
 
-from .machines import Machine, call
+from .machines import NAME, Machine, call
 
 PAGE = "docs/how-to/deploy.md"
-NAME = "builds.example.com"
 FOLDER = "buildbuildbuild-cluster"
 INIT = f"init --bucket=s3://bbb/main --worker_slots=2 --cache_size=2GiB --tls_names={NAME}"
 CHAINS = 4

@@ -18,8 +18,8 @@ from lab.processes import serving
 from lab.settings import BINARY, CLIENTS
 from lab.tasks import wait_for
 
-from .machines import Machine, Machines, call
-from .people import FOLDER, INIT, NAME, PAGE, Builds, Shell, deploy_with, invite, serves_certificate, starts
+from .machines import NAME, Machine, Machines, call
+from .people import FOLDER, INIT, PAGE, Builds, Shell, deploy_with, invite, serves_certificate, starts
 
 
 def test_month(work: Path, machines: Machines, operator: Shell) -> None:

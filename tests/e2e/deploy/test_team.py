@@ -25,7 +25,7 @@ from lab.tasks import wait_for
 from .machines import OWN_ADDRESS, Machine, Machines
 from .people import FOLDER, INIT, PAGE, Builds, Calls, Shell, deploy_with, invite, serves_certificate, starts
 
-pytestmark = pytest.mark.tools("registry", "small-image")
+pytestmark = [pytest.mark.tools("registry", "small-image"), pytest.mark.timeout(3600)]
 
 RECOVER = f"{PAGE}#several-operators"
 S3_PORT = 9000
