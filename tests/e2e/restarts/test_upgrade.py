@@ -90,6 +90,7 @@ async def test_an_older_node_is_refused_and_its_disk_and_bucket_open_whole(clust
     for node in [*old, new]:
         await wait_until(f"{node} logs the cause", lambda: re.search(REFUSAL, node.log()), 60)  # noqa: B023
     assert (await new.members(), await old[0].members()) == ({new.name}, {node.name for node in old})
+    await wait_until("the new node has the finding", lambda: 'finding="node_refused"' in new.log(), 60)
     # Pending writes stay on the disks.
     cluster.kill_all()
     for node in old:
