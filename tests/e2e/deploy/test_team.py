@@ -176,9 +176,9 @@ def rotate_without_a_dead_machine(operator: Shell, nodes: Sequence[Machine], cal
     operator.run(f"echo BBB_ACTION_TIMEOUT=3h >>{FOLDER}/cluster.env")
     with ExitStack() as fault:
         with deploying(operator) as deploy:
-            assert deploy.stdout and any("node1: draining and restarting" in line for line in deploy.stdout)
+            wait_for("the first machine changes", lambda: "TIMEOUT='3h'" in nodes[0].settings(), poll_s=0.02)
             fault.enter_context(nodes[0].cut_off())
-            assert "with --skip=node1 if it stays away" in deploy.stdout.read()
+            assert deploy.stdout and "with --skip=node1 if it stays away" in deploy.stdout.read()
         calls.wait_for_next()
         calls.may_be_lost = False
         wait_for("the webhook has the missing machine", lambda: hook.about("missing"), poll_s=1)

@@ -33,6 +33,9 @@ const OUTPUT_MARK: &str = "buildbuildbuild deploy\n";
 const FACTS_END: &str = "\nholding\n";
 /// Begins a line with the status of the node, which is shown while the step runs.
 const STATUS_MARK: &str = "status-of-the-node:";
+/// The exit code of `ssh` for its own errors.
+const SSH_FAILURE: i32 = 255;
+const LOST: &str = "the connection to the machine is lost";
 /// Leaves time to answer the questions of `ssh`.
 const CONTACT_TIMEOUT: Duration = Duration::from_mins(1);
 /// After this silence the operator is told, and after [`CONTACT_TIMEOUT`] more the step fails.
@@ -130,16 +133,20 @@ impl Session {
             let stdout = child.stdout.take().context("ssh has no output")?;
             let receive = read_output(stdout, |status| print(&format!("{self}: {status}\n")));
             let (sent, received, output) = tokio::join!(send, receive, child.wait_with_output());
-            let output = output?;
-            anyhow::ensure!(output.status.success(), "{}", failure(&output));
-            sent.context("cannot send the files")?;
-            Ok(received?)
+            anyhow::Ok((sent, received, output?))
         };
-        tokio::select! {
+        let (sent, received, output) = tokio::select! {
             biased;
-            () = self.until_lost() => anyhow::bail!("the connection to the machine is lost"),
-            output = run => output,
+            () = self.until_lost() => anyhow::bail!("{LOST}"),
+            outcome = run => outcome?,
+        };
+        if output.status.code() == Some(SSH_FAILURE) {
+            *self.heartbeats.lock().await = None;
+            anyhow::bail!("{LOST}: {}", failure(&output));
         }
+        anyhow::ensure!(output.status.success(), "{}", failure(&output));
+        sent.context("cannot send the files")?;
+        Ok(received?)
     }
 
     async fn until_lost(&self) {
