@@ -46,7 +46,7 @@ inspect() {
   done
 }
 
-# hold OPERATOR: takes the lock and inspects. Then it prints a line each second, until the connection ends and frees the lock.
+# hold OPERATOR: takes the lock and inspects. Then it answers the heartbeats on descriptor 3. A minute without one frees the lock.
 hold() {
   # Containers may share /run.
   lock=/run/$name-deploy-$(stat -c %i /etc).lock
@@ -55,7 +55,8 @@ hold() {
   if flock --wait 5 9; then echo "$1" >"$lock"; else echo "holder $(cat "$lock")"; fi
   inspect
   echo holding
-  while echo; do sleep 1 9>&-; done
+  while [ "$(timeout 60 dd bs=512 count=1 <&3 2>/dev/null | wc -c)" != 0 ]; do echo; done
+  exit
 }
 
 # Empties the folder of what is being checked. The program and the other files follow.

@@ -1,16 +1,20 @@
 //! Runs the steps of `machine.sh` on a machine.
 //!
 //! One connection stays open for the whole run. It holds the machine's lock, which keeps a second
-//! `deploy` out, and it prints a line each second, so that no step waits for a dead machine.
+//! `deploy` out. The machine answers a heartbeat on it, so that no step waits for a dead machine,
+//! and no lock outlasts a dead connection.
 
-use std::{collections::BTreeMap, fmt, path::Path, process::Output, time::Duration};
+use std::{
+    collections::BTreeMap, fmt, fs::File, io::Write as _, path::Path, process::Output, thread,
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bbb_client::print;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    process::{Child, ChildStdout},
+    process::{Child, ChildStdin, ChildStdout},
     sync::Mutex,
     time::timeout,
 };
@@ -38,6 +42,7 @@ const SSH_FAILURE: i32 = 255;
 const LOST: &str = "the connection to the machine is lost";
 /// Leaves time to answer the questions of `ssh`.
 const CONTACT_TIMEOUT: Duration = Duration::from_mins(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// After this silence the operator is told, and after [`CONTACT_TIMEOUT`] more the step fails.
 const NOTED_SILENCE: Duration = Duration::from_secs(10);
 
@@ -60,7 +65,7 @@ impl Session {
         let read = async {
             // If `ssh` has ended, its own error says why.
             let _ = stdin.write_all(script.as_bytes()).await;
-            drop(stdin);
+            send_heartbeats(stdin)?;
             while !bytes.ends_with(FACTS_END.as_bytes())
                 && stdout.read_until(b'\n', &mut bytes).await? > 0
             {}
@@ -170,6 +175,17 @@ impl fmt::Display for Session {
     }
 }
 
+/// Until the command ends. This goes on while `deploy` waits for other machines or for the user.
+fn send_heartbeats(stdin: ChildStdin) -> std::io::Result<()> {
+    let mut stdin = File::from(stdin.into_owned_fd()?);
+    thread::spawn(move || {
+        while stdin.write_all(b"\n").is_ok() {
+            thread::sleep(HEARTBEAT_INTERVAL);
+        }
+    });
+    Ok(())
+}
+
 fn call(name: &str, arguments: &[&str]) -> anyhow::Result<String> {
     Ok(format!("{name} {}", shlex::try_join(arguments.iter().copied())?))
 }
@@ -183,7 +199,7 @@ fn script(commands: &str) -> String {
     format!(
         "{{\nsettings={SETTINGS_FILE} files={FILES_FOLDER} home={STATE_DIRECTORY} \
          state={DEPLOY_FOLDER} roster={} status_mark={STATUS_MARK}\n\
-         {STEPS}echo {OUTPUT_MARK}{commands}\n}} </dev/null\n",
+         {STEPS}echo {OUTPUT_MARK}{commands}\n}} 3<&0 </dev/null\n",
         crate::roster::FILE
     )
 }
