@@ -25,6 +25,7 @@ pub(crate) mod services;
 mod shutdown;
 pub(crate) mod summary;
 mod task_groups;
+mod token_support;
 pub(crate) mod web_ui;
 mod worker;
 

@@ -48,6 +48,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LIST_INTERVAL: Duration = Duration::from_mins(5);
 /// How long a request with an unknown token waits for a listing.
 const MAX_WAIT: Duration = Duration::from_secs(5);
+/// How long a page waits for the sign-outs on a node that does not poll them in the background.
+const MAX_PAGE_WAIT: Duration = Duration::from_secs(2);
 /// The most messages about deleted entries that wait for `take_losses`.
 const MAX_LOSSES: usize = 1024;
 
@@ -65,7 +67,7 @@ pub(crate) struct AccessSnapshot {
 /// The stored entries, with an in-memory snapshot from which requests are answered.
 pub(crate) struct AccessStore {
     store: ObjectFolder,
-    /// A node without a policy file reads only the distrusted writers.
+    /// A node without a policy file reads only the distrusted writers and the revocations.
     has_tokens: bool,
     /// The time of the last listing, and the stamp that was read before it.
     last_listing: Mutex<Option<(Instant, Option<Vec<u8>>)>>,
@@ -146,6 +148,17 @@ impl AccessStore {
                 tracing::warn!(%error, "Failed to read the stored tokens; keeping the known ones, so new tokens fail and revoked ones still work. Check access to the bucket");
             }
         }
+    }
+
+    /// Polls the store if that is due, on a node without [`Self::run`]. If the store does not
+    /// answer, the copy stays in force.
+    pub(crate) async fn poll_if_old(&self) {
+        if self.last_poll.borrow().0.elapsed() < CHECK_INTERVAL {
+            return;
+        }
+        let outcome = timeout(MAX_PAGE_WAIT, self.list_if_changed()).await;
+        let outcome = outcome.unwrap_or_else(|_| Err(no_answer()));
+        self.last_poll.send_modify(|last| *last = (Instant::now(), outcome));
     }
 
     /// Waits until the copy has all that the store holds now. Needs [`Self::run`].

@@ -89,7 +89,7 @@ mod tests {
     use object_store::{ObjectStore as _, memory::InMemory};
 
     use super::*;
-    use crate::{AccessRules, Gate, Identity};
+    use crate::{AccessRules, DistrustedWriters, Gate, Identity};
 
     fn audit(recorder: Recorder, store: &Arc<InMemory>) -> Audit {
         let writer = RowWriter::new(RowArchive::new(store.clone()), Recorder::off(), 1 << 20);
@@ -111,6 +111,7 @@ mod tests {
             "",
             AccessRules::default(),
             None,
+            DistrustedWriters::open(Arc::new(InMemory::new()), None).await.unwrap().sign_outs(),
             audit(recorder, &Arc::default()),
             instances,
         );

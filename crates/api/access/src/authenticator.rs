@@ -9,6 +9,7 @@
 //! seconds.
 
 mod choice;
+mod sessions;
 
 use std::{
     fmt,
@@ -30,6 +31,7 @@ use crate::{
     identity::Identity,
     rights::Rights,
     rules::AccessRules,
+    sign_outs::SignOuts,
     signed_token::{SigningKey, TokenPurpose},
     ticket::Ticket,
     token_headers,
@@ -50,6 +52,8 @@ pub struct Authenticator {
     protects_web_ui: bool,
     /// `None` without a policy file.
     identities: Option<Arc<Identities>>,
+    /// `None` in a gate that serves no web UI.
+    sign_outs: Option<SignOuts>,
 }
 
 /// A configured header, and the key that signs the tokens of those who know its value.
@@ -79,12 +83,18 @@ impl Authenticator {
             secrets: secrets.collect(),
             protects_web_ui: rules.protects_web_ui(),
             identities: None,
+            sign_outs: None,
         }
     }
 
     /// Also accepts the credentials that `identities` knows, and gives every caller an identity.
     pub(crate) fn with_identities(self, identities: Arc<Identities>) -> Self {
         Self { identities: Some(identities), ..self }
+    }
+
+    /// Refuses the session cookies in `sign_outs`, and adds to them.
+    pub(crate) fn with_sign_outs(self, sign_outs: SignOuts) -> Self {
+        Self { sign_outs: Some(sign_outs), ..self }
     }
 
     /// The tokens, people and issuers of the policy file, if there is one.
@@ -163,11 +173,17 @@ impl Authenticator {
         client: &Client,
         now: u64,
     ) -> Result<Caller, Error> {
+        if let (None, Some(sign_outs)) = (&self.identities, &self.sign_outs)
+            && matches!(self.web_ui_caller(headers, now).credential, Credential::Session(_))
+        {
+            // Without a policy file, no task keeps the list current.
+            sign_outs.0.poll_if_old().await;
+        }
         let caller = self.web_ui_caller(headers, now).with_address(client.address);
         if let Some(identities) = &self.identities
             && caller.credential == Credential::None
             && let Some(cookie) = cookies(headers, SESSION_COOKIE).next()
-            && let Some(visitor) = identities.session(cookie, now).await
+            && let Some(visitor) = self.token_session(cookie, now).await
         {
             identities.check_certificate(client)?;
             return Ok(visitor.with_address(client.address));
@@ -227,11 +243,10 @@ impl Authenticator {
     /// The sender of a request for a page, by the flags alone.
     pub(crate) fn web_ui_caller(&self, headers: &HeaderMap, now: u64) -> Caller {
         let secrets = self.web_ui_secrets();
-        let has_session = |secret: &&SharedSecret| {
-            cookies(headers, SESSION_COOKIE)
-                .any(|token| secret.key.accepts(token, TokenPurpose::Session, now))
+        let session = || {
+            let secret = self.session_cookies(headers).find_map(|it| self.secret_of(it, now))?;
+            Some(Credential::Session(secret.id))
         };
-        let session = || secrets.iter().find(has_session).map(|one| Credential::Session(one.id));
         let sent = sent_header(secrets, headers).or_else(session);
         web_ui_caller_with(
             sent.or_else(|| sent_as_token(secrets, headers)).unwrap_or(Credential::None),

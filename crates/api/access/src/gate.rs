@@ -20,6 +20,7 @@ use crate::{
     removals::{Removals, WithoutRemoved},
     rights::Rights,
     rules::AccessRules,
+    sign_outs::SignOuts,
 };
 
 /// Holds the stores of all instances, and gives each caller what the [`Policy`] allows. Clones
@@ -58,10 +59,11 @@ impl Gate {
         node: &str,
         rules: AccessRules,
         identities: Option<Arc<Identities>>,
+        sign_outs: SignOuts,
         audit: Audit,
         instances: Arc<Instances>,
     ) -> Self {
-        let authenticator = Authenticator::new(&rules);
+        let authenticator = Authenticator::new(&rules).with_sign_outs(sign_outs);
         let state = match identities {
             Some(identities) => {
                 GateState::new(authenticator.with_identities(identities), ByIdentity, instances)
@@ -245,17 +247,27 @@ impl Gate {
         (owner, scope): (&str, &str),
     ) -> bool {
         let rights = self.0.policy.rights(caller, instance);
-        let may_be_owner = match (caller.interface(), caller.credential()) {
+        let may_be_owner = match caller.interface() {
             _ if caller.identity().is_some() => true,
-            (Interface::Api, _) => rights.allows_any(Rights::EXECUTE),
-            // The web UI gives all its visitors the same rights.
-            (Interface::WebUi, Credential::Header(header) | Credential::Session(header)) => {
-                matches!(header, KnownHeader::Writer(_))
-            }
-            (Interface::WebUi, _) => self.0.policy.is_open(),
+            Interface::Api => rights.allows_any(Rights::EXECUTE),
+            Interface::WebUi => self.is_administrator(caller),
         };
         rights.allows_any(Rights::ADMIN)
             || may_be_owner && (caller.name(), caller.scope_name(instance)) == (owner, scope)
+    }
+
+    /// Whether a visitor of the web UI administers all instances.
+    pub fn is_administrator(&self, visitor: &Caller) -> bool {
+        match visitor.credential() {
+            _ if visitor.identity().is_some() => {
+                self.0.policy.rights_everywhere(visitor).allows_any(Rights::ADMIN)
+            }
+            // Without a policy file, the web UI gives all its visitors the same rights.
+            Credential::Header(header) | Credential::Session(header) => {
+                matches!(header, KnownHeader::Writer(_))
+            }
+            _ => self.0.policy.is_open(),
+        }
     }
 
     /// Returns the rights of `caller` in `instance`. A service calls this before it hands a request

@@ -31,6 +31,7 @@ mod read_only;
 mod removals;
 mod rights;
 mod rules;
+mod sign_outs;
 mod signed_token;
 #[cfg(test)]
 mod tests;
@@ -55,6 +56,7 @@ pub use policy_file::{PolicyFile, parse::PolicyError, warnings::PolicyWarning};
 pub use removals::Removals;
 pub use rights::Rights;
 pub use rules::AccessRules;
+pub use sign_outs::SignOuts;
 pub use ticket::{BlobKey, Ticket};
 pub use token_headers::TOKEN_HEADER;
 pub use work_rule::WorkRule;

@@ -2,7 +2,7 @@
 //!
 //! Browsers cannot send `--required_header`, so they exchange its value for a token. A token is
 //! signed with a key derived from that value: every node accepts it, none stores it, and it ends
-//! when the value is withdrawn.
+//! when the value is withdrawn or its user signs out.
 
 use crate::entries::TokenHash;
 
@@ -22,6 +22,21 @@ pub(crate) enum TokenPurpose<'a> {
     Build(&'a str),
 }
 
+/// The parts of a token, before its signature is checked.
+pub(crate) struct SignedToken {
+    /// In Unix seconds.
+    pub(crate) expires: u64,
+    pub(crate) signature: blake3::Hash,
+}
+
+impl SignedToken {
+    pub(crate) fn parse(token: &str) -> Option<Self> {
+        let (expires, signature) = token.split_once('-')?;
+        let signature = blake3::Hash::from_hex(signature).ok()?;
+        Some(Self { expires: expires.parse().ok()?, signature })
+    }
+}
+
 impl SigningKey {
     /// The key for a header with this value.
     pub(crate) fn derive(value: &[u8]) -> Self {
@@ -33,6 +48,12 @@ impl SigningKey {
         blake3::derive_key("buildbuildbuild external workers v1 seals", self.0.as_bytes())
     }
 
+    /// The random part of the API token that a submitted form stands for.
+    pub(crate) fn token_of_form(self, form: &str) -> blake3::Hash {
+        let key = blake3::derive_key("buildbuildbuild pages v1 forms", self.0.as_bytes());
+        blake3::keyed_hash(&key, form.as_bytes())
+    }
+
     /// A token that is valid until `expires`, in Unix seconds.
     pub(crate) fn issue(self, purpose: TokenPurpose<'_>, expires: u64) -> String {
         format!("{expires}-{}", self.sign(purpose, expires))
@@ -40,10 +61,8 @@ impl SigningKey {
 
     /// Whether `token` is signed with this key for `purpose`, and valid at `now`, in Unix seconds.
     pub(crate) fn accepts(self, token: &str, purpose: TokenPurpose<'_>, now: u64) -> bool {
-        let Some((expires, signature)) = token.split_once('-') else { return false };
-        let Ok(expires) = expires.parse() else { return false };
-        let signature = blake3::Hash::from_hex(signature);
-        now < expires && signature.is_ok_and(|signature| signature == self.sign(purpose, expires))
+        SignedToken::parse(token)
+            .is_some_and(|it| now < it.expires && it.signature == self.sign(purpose, it.expires))
     }
 
     fn sign(self, purpose: TokenPurpose<'_>, expires: u64) -> blake3::Hash {

@@ -5,4 +5,5 @@ mod clients;
 pub(crate) mod issuer;
 mod people;
 pub(crate) mod rig;
+mod sign_outs;
 mod workers;

@@ -14,7 +14,7 @@ use bbb_sync::Backoff;
 use object_store::ObjectStore;
 use tokio::time::sleep;
 
-use crate::{Error, access_store::AccessStore, entries::DistrustedWriter};
+use crate::{Error, access_store::AccessStore, entries::DistrustedWriter, sign_outs::SignOuts};
 
 /// How often the first read is retried. The store itself does not retry, and a single fault must
 /// not keep a node from starting.
@@ -76,6 +76,11 @@ impl DistrustedWriters {
         let snapshot = self.access_store.snapshot();
         let cutoffs = snapshot.distrusted.iter().filter(|it| it.matches(writer));
         UNIX_EPOCH + Duration::from_nanos(cutoffs.map(|it| it.before_ns).max().unwrap_or(0))
+    }
+
+    /// The sessions that have ended, which are in the same store.
+    pub fn sign_outs(&self) -> SignOuts {
+        SignOuts(Arc::clone(&self.access_store))
     }
 
     /// All distrusted writers.

@@ -142,6 +142,16 @@ impl ClientTls {
         }
     }
 
+    /// The name of the CA at the end of the chain in use, and the CA's certificate if the chain
+    /// includes it.
+    pub fn root(&self) -> Option<(String, Option<CertificateDer<'static>>)> {
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        let mut chain = Vec::from_iter(CertificateDer::pem_slice_iter(&current.texts.cert));
+        let last = chain.pop()?.ok()?;
+        let (name, is_self_signed) = certificate::issuer(&last)?;
+        Some((name, is_self_signed.then_some(last)))
+    }
+
     /// The configuration for new handshakes.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner).config)

@@ -27,6 +27,8 @@ pub(crate) struct Visitor {
     pub(crate) caller: Caller,
     /// Why the credential that the request carried was not accepted.
     pub(crate) rejection: Option<bbb_access::Error>,
+    /// For the guest of a share link: when the shared build began, if the link says so.
+    pub(crate) shared_start_ms: Option<u64>,
 }
 
 /// How browsers reach the web UI.
@@ -48,11 +50,12 @@ impl Visitor {
     pub(crate) async fn of(gate: &Gate, headers: &HeaderMap, client: &Client, now: u64) -> Self {
         let gate = gate.clone();
         match gate.authenticator().authenticate_web_ui(headers, client, now).await {
-            Ok(caller) => Self { gate, caller, rejection: None },
+            Ok(caller) => Self { gate, caller, rejection: None, shared_start_ms: None },
             Err(error) => Self {
                 gate,
                 caller: Caller::ANONYMOUS.with_address(client.address),
                 rejection: Some(error),
+                shared_start_ms: None,
             },
         }
     }
@@ -60,7 +63,7 @@ impl Visitor {
     /// The visitor who presents a share link, if its `token` opens the build with the id `build`.
     pub(crate) fn from_share_link(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
         let caller = gate.authenticator().authenticate_share_link(token, build, now)?;
-        Some(Self { gate: gate.clone(), caller, rejection: None })
+        Some(Self { gate: gate.clone(), caller, rejection: None, shared_start_ms: None })
     }
 
     /// How much of the site the visitor may open.
@@ -75,6 +78,10 @@ impl Visitor {
             _ if is_signed_in => AccessLevel::SignedIn,
             _ => AccessLevel::Unrestricted,
         }
+    }
+
+    pub(crate) fn is_administrator(&self) -> bool {
+        self.gate.is_administrator(&self.caller)
     }
 
     /// Whether the visitor has `right` in all instances.

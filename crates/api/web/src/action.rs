@@ -13,6 +13,7 @@ mod why;
 mod why_text;
 
 use self::viewed::ViewedAction;
+use crate::addressed_blob::digest_text;
 use crate::files::DirectoryListing;
 use crate::request::{PageRequest, PageResult};
 use crate::routes::Routes;
@@ -31,7 +32,8 @@ async fn inputs(request: PageRequest) -> PageResult {
     if let Some(action) = &viewed.action {
         let address = &viewed.address;
         if address.stores.cas.find_missing(&[action.input_root]).await?.is_empty() {
-            listing = Some(DirectoryListing::read(&request, address, action.input_root).await?);
+            let (root, action) = (action.input_root, digest_text(&address.digest));
+            listing = Some(DirectoryListing::read(&request, address, root, &action).await?);
         }
     }
     request.respond(&listing, |listing| {

@@ -2,11 +2,13 @@
 //! reads blobs of that instance.
 
 use bbb_digest::{Digest, Function};
+use bbb_rows::Timestamp;
 use bbb_store::{ReadOptions, Stores};
 use futures::TryStreamExt;
 
 use crate::error::{Error, Result};
 use crate::request::PageRequest;
+use crate::secrets::{Secrets, TestRun};
 
 /// The `{function}/{hash}/{size}` of a route, and the parameter `instance`.
 pub(crate) struct AddressedBlob {
@@ -28,6 +30,22 @@ impl AddressedBlob {
             Digest::parse(function, &hash, size).map_err(|error| refuse(error.to_string()))?;
         let instance = request.url.get("instance").unwrap_or_default();
         Ok(Self { instance: instance.to_owned(), digest, stores: request.stores(instance)? })
+    }
+
+    /// What to mask in a file: also the secrets of the action or the test that its link names.
+    pub(crate) async fn secrets(&self, request: &PageRequest) -> Result<Secrets> {
+        let mut secrets = Secrets::of(&request.site);
+        if let Some(text) = request.url.get("action") {
+            let action = bbb_action_diff::parse_digest(self.digest.function().name(), text)
+                .ok_or_else(|| Error::bad_request(format!("action={text} is not a hash/size.")))?;
+            secrets = secrets.with_action_secrets(&*self.stores.cas, action).await;
+        }
+        if let Some(label) = request.url.get("test") {
+            let build = request.url.get("build").unwrap_or_default();
+            let end = request.parsed("at")?.map_or_else(Timestamp::now, Timestamp);
+            secrets = secrets.with_test(request, &TestRun::ended(label, build, end)).await;
+        }
+        Ok(secrets)
     }
 
     /// At most `limit` bytes of a blob of the same instance.

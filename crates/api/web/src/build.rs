@@ -25,6 +25,7 @@ mod invocation;
 mod labels;
 mod log;
 mod markdown_report;
+mod masking;
 mod next_steps;
 mod overview;
 mod paging;
@@ -73,6 +74,13 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.get("/i/{id}/vs", with_build(candidates::page));
     routes.get("/i/{id}/vs/{other}", compare::page);
     routes.get("/g/{group}", group::page);
+}
+
+/// The id of the build `{id}`, and when it began, in Unix milliseconds.
+pub(crate) async fn id_and_start(request: &PageRequest) -> crate::error::Result<(String, u64)> {
+    let build = Invocation::load_for(request).await?;
+    let build = build.ok_or_else(|| frame::unknown(request.param("id")))?;
+    Ok((build.id().to_owned(), build.start_ms()))
 }
 
 /// Loads the build `{id}` for `page`, or shows the page that waits for it.

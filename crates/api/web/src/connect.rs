@@ -71,7 +71,7 @@ pub(crate) fn tool_command(
 /// The address of the gRPC services. The address that the visitor used is preferred, because it is
 /// known to work through port mappings and matches the certificate. But an address without a port
 /// suggests a proxy, which may not forward gRPC, so the node's own address is used then.
-fn grpc_url(request: &PageRequest) -> String {
+pub(crate) fn grpc_url(request: &PageRequest) -> String {
     let site = &request.site;
     let scheme = if site.access.tls { "grpcs" } else { "grpc" };
     if site.endpoint.shares_port && request.host.port().is_some() {

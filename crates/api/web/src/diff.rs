@@ -9,17 +9,18 @@ use bbb_html::section;
 use bbb_rows::Cause;
 use maud::{Markup, html};
 
+use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::urls;
 
 /// One section for each part of the action that changed.
-pub(crate) fn action(instance: &str, diff: &ActionDiff) -> Markup {
+pub(crate) fn action(address: &AddressedBlob, diff: &ActionDiff) -> Markup {
     let settings = [
         ("Environment", &diff.environment),
         ("Platform", &diff.platform),
         ("Settings", &diff.settings),
     ];
     html! {
-        @if !diff.inputs.changes.is_empty() { (section("Inputs", files(instance, &diff.inputs))) }
+        @if !diff.inputs.changes.is_empty() { (section("Inputs", files(address, &diff.inputs))) }
         @for (title, changes) in settings {
             @if !changes.is_empty() { (section(title, values(changes))) }
         }
@@ -34,9 +35,9 @@ pub(crate) fn cause(cause: &Cause) -> Markup {
     html! { (before) @if !cause.name.is_empty() { code { (cause.name) } } (after) }
 }
 
-pub(crate) fn files(instance: &str, diff: &TreeDiff) -> Markup {
+pub(crate) fn files(address: &AddressedBlob, diff: &TreeDiff) -> Markup {
     html! {
-        @for change in &diff.changes { (file(instance, change)) }
+        @for change in &diff.changes { (file(address, change)) }
         @if diff.truncated { p.muted { "More files may differ; the comparison stopped here." } }
     }
 }
@@ -56,7 +57,8 @@ pub(crate) fn lines(lines: &[DiffLine]) -> Markup {
     }
 }
 
-fn file(instance: &str, change: &FileChange) -> Markup {
+fn file(address: &AddressedBlob, change: &FileChange) -> Markup {
+    let action = digest_text(&address.digest);
     html! {
         div.row {
             code { (change.path) }
@@ -70,7 +72,7 @@ fn file(instance: &str, change: &FileChange) -> Markup {
                 }
             }
             @for (label, node) in [("Before", &change.before), ("After", &change.after)] {
-                @if let Some(url) = node.as_ref().and_then(|node| urls::entry(instance, node, &change.path)) {
+                @if let Some(url) = node.as_ref().and_then(|node| urls::entry(&address.instance, node, &change.path, &action)) {
                     a href=(url) { (label) }
                 }
             }

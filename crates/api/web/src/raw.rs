@@ -5,17 +5,40 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bbb_digest::Digest;
 use bbb_store::{ReadOptions, Stores};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::request::PageResult;
+use crate::secrets::{Secrets, download};
 
 const TEXT: &str = "text/plain; charset=utf-8";
+/// A file is binary if this many bytes at its start have a zero, as for git.
+const SNIFFED_BYTES: usize = 8000;
 
-/// Streams a blob as a file called `name`.
-pub(crate) async fn blob(stores: &Stores, digest: &Digest, name: &str) -> PageResult {
-    let blob = stores.cas.get(*digest, ReadOptions::ALL).await?;
-    let mut response = file(name, Body::from_stream(blob.into_stream()));
+/// Streams a blob as a file called `name`. Text loses its `secrets`. A binary file stays as it is,
+/// because a mask would break it.
+pub(crate) async fn blob(
+    stores: &Stores,
+    digest: &Digest,
+    name: &str,
+    secrets: Secrets,
+) -> PageResult {
+    secrets.check()?;
+    let mut rest = stores.cas.get(*digest, ReadOptions::ALL).await?.into_stream().fuse();
+    let mut start = Vec::new();
+    while start.len() < SNIFFED_BYTES
+        && let Some(chunk) = rest.try_next().await?
+    {
+        start.extend_from_slice(&chunk);
+    }
+    let is_text = download::is_log(name) || !start[..start.len().min(SNIFFED_BYTES)].contains(&0);
+    let chunks = stream::iter([Ok(Bytes::from(start))]).chain(rest).boxed();
+    if is_text {
+        return Ok(file(name, Body::from_stream(download::masked(chunks, name, secrets))));
+    }
+    let mut response = file(name, Body::from_stream(chunks));
     response.headers_mut().insert(CONTENT_LENGTH, digest.size_bytes().into());
     Ok(response)
 }

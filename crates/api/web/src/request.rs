@@ -114,7 +114,8 @@ impl PageRequest {
     /// The recorded rows that the visitor may see.
     pub(crate) fn index(&self) -> RowIndex {
         let index = &self.site.index;
-        self.instances().map_or_else(|| index.clone(), |instances| index.restricted_to(instances))
+        let index = self.instances().map_or_else(|| index.clone(), |it| index.restricted_to(it));
+        if self.visitor.is_administrator() { index } else { index.without_audit() }
     }
 
     /// Whether the visitor may follow a link to this kind of page. Always false for a visitor with

@@ -22,8 +22,8 @@ use crate::access::Visitor;
 use crate::error::Error;
 use crate::request::{PageRequest, PageResult};
 use crate::routes::{Audience, Routes};
-use crate::session;
 use crate::site::Site;
+use crate::{session, share_link};
 
 /// How many pages are prepared at a time, and how long another request waits to be one of them.
 const MAX_CONCURRENT_PAGES: usize = 16;
@@ -78,6 +78,7 @@ fn all_routes() -> Routes {
     routes.essential(crate::single_sign_on::routes);
     routes.essential(crate::tokens::routes);
     routes.essential(crate::cluster::routes);
+    share_link::routes(&mut routes);
     crate::build_list::routes(&mut routes);
     crate::build::routes(&mut routes);
     crate::target::routes(&mut routes);
@@ -119,6 +120,11 @@ impl WebServer {
         let result = timeout(MAX_ANSWER_TIME, self.dispatch(&method, &mut request, body)).await;
         let result = result.unwrap_or_else(|_| Err(busy("The page took too long")));
         let mut response = result.unwrap_or_else(|error| error_response(&request, &error));
+        if request.visitor.caller.credential() != Credential::None {
+            // Otherwise the browser's Back button would show the page after a sign-out.
+            let no_store = HeaderValue::from_static("no-store");
+            response.headers_mut().entry(CACHE_CONTROL).or_insert(no_store);
+        }
         for (name, value) in DEFAULT_HEADERS {
             response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
         }
@@ -172,11 +178,11 @@ impl WebServer {
             Audience::Anyone => handle().await,
             Audience::Administrators => {
                 request.identities()?;
-                let is_admin = request.visitor.has_right_in_all_instances(Rights::ADMIN);
+                let is_admin = request.visitor.is_administrator();
                 if is_admin { handle().await } else { session::refuse(request, Rights::ADMIN) }
             }
             _ if !request.is_restricted() => handle().await,
-            Audience::ShareLinks => session::serve_restricted(request, &*route.handler).await,
+            Audience::ShareLinks => share_link::serve_restricted(request, &*route.handler).await,
             Audience::SomeInstances if sees_some_instances => handle().await,
             Audience::AllInstances if sees_some_instances && route.pattern == "/" => {
                 request.redirect(&crate::urls::build_list())
@@ -239,50 +245,4 @@ fn error_response(request: &PageRequest, error: &Error) -> Response {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A route that `Routes::get` adds needs the right `pages` in all instances. Any other must be
-    /// listed here.
-    #[test]
-    fn only_these_routes_are_open_to_others_than_members() {
-        let routes = all_routes();
-        let of = |audience| {
-            let chosen = routes.all().iter().filter(move |route| route.audience == audience);
-            chosen.map(|route| format!("{} {}", route.method, route.pattern)).collect::<Vec<_>>()
-        };
-        let anyone = [
-            "POST /login",
-            "POST /logout",
-            "POST /theme",
-            "GET /login",
-            "GET /login/start",
-            "GET /login/callback",
-            "POST /login/callback",
-            "GET /login/terminal/{hash}",
-            "POST /login/terminal/{hash}",
-        ];
-        assert_eq!(of(Audience::Anyone), anyone);
-        assert_eq!(
-            of(Audience::Administrators),
-            ["GET /tokens", "POST /tokens", "POST /tokens/revoke"]
-        );
-        let blob = "{function}/{hash}/{size}";
-        let get_filtered_by_instance = "/i /t /t/case /search /a/_ /a/_/inputs /a/_/runs /tree/_ /blob/_ /raw/_ \
-            /trends /summary /tests /tests/slow /tests/timeouts /tests/stable /tests/flaky /tests/flaky/logs \
-            /cache /cache/targets /cache/determinism /cache/evictions /cache/tools /cost /cost/savings \
-            /data /data/tables";
-        assert_eq!(
-            of(Audience::SomeInstances),
-            get_filtered_by_instance
-                .split(' ')
-                .map(|path| format!("GET {}", path.replace('_', blob)))
-                .collect::<Vec<_>>()
-        );
-        let is_of_build = |route: &String| {
-            route.starts_with("GET /i/{id}") || route.starts_with("GET /invocation/{id}")
-        };
-        assert!(of(Audience::ShareLinks).iter().all(is_of_build));
-        assert!(of(Audience::AllInstances).iter().all(|route| route.starts_with("GET ")));
-    }
-}
+mod tests;

@@ -1,73 +1,241 @@
-//! Masks secrets in the text of blobs, such as logs, before a page shows it. Blobs are stored
-//! unchanged, so the rules that redact build events are applied here when they are read.
+//! Masks secrets in the text of blobs, such as logs, before a page shows it or a download sends it.
+//! Blobs are stored unchanged, so the rules that redact build events are applied when they are
+//! read, with the values of the secret variables of the action that wrote them.
+
+pub(crate) mod download;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use bbb_build_events::Redaction;
 use bbb_digest::Digest;
+use bbb_html::Url;
 use bbb_html::ansi::{self, Screen};
+use bbb_rows::{ActionRow, Timestamp};
 use bbb_store::Cas;
+use futures::future::join_all;
+use http::StatusCode;
+use regex::bytes::{Regex, RegexBuilder};
 
+use crate::error::{Error, Result};
+use crate::request::PageRequest;
 use crate::site::Site;
+
+/// The lengths of the values that are masked wherever they stand, as in `bbb-build-events`.
+const MIN_VALUE_BYTES: usize = 8;
+const MAX_VALUE_BYTES: usize = 4096;
+/// The most actions whose variables are read for one text.
+const MAX_ACTIONS: usize = 32;
+/// How many of a target's latest rows are searched for a test's action, before those of its build.
+const MAX_SEARCHED_ROWS: usize = 8;
+/// That search includes rows up to this long after the test, because the clocks of client and node
+/// may differ.
+const CLOCK_MARGIN_US: i64 = 5_000_000;
+
+const UNREADABLE: &str = "The output is hidden, because the cluster cannot read the action that \
+                          names its secrets. Try again in a moment.";
+const UNRECORDED: &str = "The output appears in a moment, when the cluster has recorded the action \
+                          that names its secrets.";
 
 /// The redaction rules for one command's output.
 #[derive(Clone, Default)]
-pub(crate) struct Secrets(Arc<Redaction>);
+pub(crate) struct Secrets {
+    rules: Arc<Redaction>,
+    /// Why some secrets are not known for now. No output is shown then.
+    hidden_because: Option<&'static str>,
+}
+
+/// A test in one build.
+pub(crate) struct TestRun<'a> {
+    pub(crate) label: &'a str,
+    /// The id under which the row index has the build.
+    pub(crate) build: &'a str,
+    /// When the test had ended.
+    pub(crate) end: Timestamp,
+    /// Whether a row of its action must still arrive, if there is none.
+    pub(crate) expects_row: bool,
+}
+
+impl<'a> TestRun<'a> {
+    /// A test that the table `tests` has.
+    pub(crate) const fn ended(label: &'a str, build: &'a str, end: Timestamp) -> Self {
+        Self { label, build, end, expects_row: false }
+    }
+
+    /// Makes the page or the download of a blob at `url` mask the secrets of this test.
+    pub(crate) fn link(&self, url: &Url) -> Url {
+        url.with("test", self.label).with("build", self.build).with("at", self.end.0)
+    }
+}
 
 impl Secrets {
     /// The rules of the node.
     pub(crate) fn of(site: &Site) -> Self {
-        Self(Arc::clone(&site.redaction))
+        Self { rules: Arc::clone(&site.redaction), hidden_because: None }
     }
 
-    /// Adds the values of the action's secret environment variables, if its command can be read.
+    /// Adds the values of the action's secret environment variables, if the cache has its command.
     pub(crate) async fn with_action_secrets(self, cas: &dyn Cas, action: Digest) -> Self {
-        let Ok(action) = bbb_action_diff::read_action(cas, action).await else { return self };
-        let Ok(command) = bbb_action_diff::read_command(cas, action.command).await else {
-            return self;
-        };
-        self.with_secret_variables(
-            command.environment.iter().map(|(name, value)| (&**name, &**value)),
-        )
+        self.with_command(read_variables(cas, action).await)
     }
 
-    fn with_secret_variables<'a>(
+    /// The same for the first of these actions, each of which is in an instance.
+    pub(crate) async fn with_actions(
         self,
-        variables: impl Iterator<Item = (&'a str, &'a str)>,
+        request: &PageRequest,
+        actions: Vec<(String, Digest)>,
     ) -> Self {
+        let mut chosen = Vec::new();
+        for action in actions {
+            if chosen.len() < MAX_ACTIONS && !chosen.contains(&action) {
+                chosen.push(action);
+            }
+        }
+        let mut reads = Vec::new();
+        for (instance, action) in chosen {
+            if let Ok(stores) = request.stores(&instance) {
+                reads.push(async move { read_variables(&*stores.cas, action).await });
+            }
+        }
+        join_all(reads).await.into_iter().fold(self, Self::with_command)
+    }
+
+    /// Adds the secrets of a test's action. For a result that Bazel had kept from an earlier build,
+    /// that is the test's latest action.
+    pub(crate) async fn with_test(self, request: &PageRequest, test: &TestRun<'_>) -> Self {
+        let Ok(mut rows) = rows_of_test(request, test).await else { return self.unreadable() };
+        if rows.iter().any(|row| row.invocation == test.build) {
+            rows.retain(|row| row.invocation == test.build);
+        } else if test.expects_row {
+            return self.unrecorded();
+        }
+        let action = |row: ActionRow| {
+            bbb_action_diff::action_digest(&row).map(|digest| (row.instance, digest))
+        };
+        self.with_actions(request, rows.into_iter().filter_map(action).collect()).await
+    }
+
+    /// Hides all output, because the row of its action has not arrived.
+    pub(crate) fn unrecorded(self) -> Self {
+        Self { hidden_because: Some(UNRECORDED), ..self }
+    }
+
+    /// Hides all output, after a fault has kept some secrets unknown.
+    fn unreadable(self) -> Self {
+        Self { hidden_because: Some(UNREADABLE), ..self }
+    }
+
+    fn with_command(self, read: Result<Vec<(String, String)>, bbb_action_diff::Error>) -> Self {
+        match read {
+            Ok(all) => self.with_variables(all.iter().map(|(name, value)| (&**name, &**value))),
+            Err(bbb_action_diff::Error::Unavailable(_)) => self.unreadable(),
+            Err(_) => self,
+        }
+    }
+
+    fn with_variables<'a>(self, variables: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
         // `Redaction::text` returns `Some` only if it masks something, so this asks whether the
         // name marks a secret.
-        let is_secret = |(name, _): &(&str, &str)| self.0.text(&format!("{name}=value")).is_some();
-        let mut rules = Redaction::clone(&self.0);
-        rules.secrets.extend(variables.filter(is_secret).map(|(_, value)| value.to_owned()));
-        Self(Arc::new(rules))
+        let is_secret =
+            |(name, _): &(&str, &str)| self.rules.text(&format!("{name}=value")).is_some();
+        let mut rules = Redaction::clone(&self.rules);
+        for spelling in variables.filter(is_secret).flat_map(|(_, value)| spellings(value)) {
+            if !rules.secrets.contains(&spelling) {
+                rules.secrets.push(spelling);
+            }
+        }
+        Self { rules: Arc::new(rules), ..self }
+    }
+
+    /// Fails while no output may be shown.
+    pub(crate) fn check(&self) -> Result<()> {
+        let hidden = |why| Error::new(StatusCode::SERVICE_UNAVAILABLE, "Not available yet", why);
+        self.hidden_because.map_or(Ok(()), |why| Err(hidden(why)))
+    }
+
+    /// The rules with the added values.
+    pub(crate) const fn rules(&self) -> &Arc<Redaction> {
+        &self.rules
     }
 
     /// Equal if the same values are masked.
     pub(crate) fn fingerprint(&self) -> u64 {
-        BuildHasherDefault::<DefaultHasher>::new().hash_one(&self.0.secrets)
+        let masked = (&self.rules.secrets, self.hidden_because);
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(masked)
     }
 
     pub(crate) fn text(&self, text: &str) -> String {
-        self.0.text(text).unwrap_or_else(|| text.to_owned())
+        self.rules.text(text).unwrap_or_else(|| text.to_owned())
     }
 
     /// Redacts terminal output. Colours are dropped if an escape sequence splits a secret or its
     /// name.
     pub(crate) fn output(&self, output: &[u8]) -> String {
+        if let Some(why) = self.hidden_because.filter(|_| !output.is_empty()) {
+            return format!("[{why}]\n");
+        }
         let text = self.text(&String::from_utf8_lossy(output));
         if !text.contains('\x1b') {
             return text;
         }
         // An escape sequence can split a secret, so the text is checked again without them.
         let screen = ansi::parse(text.as_bytes());
-        self.0.text(screen.text()).filter(|plain| plain != screen.text()).unwrap_or(text)
+        self.rules.text(screen.text()).filter(|plain| plain != screen.text()).unwrap_or(text)
     }
 
     pub(crate) fn screen(&self, output: &[u8]) -> Screen {
         ansi::parse(self.output(output).as_bytes())
     }
+
+    /// Matches the known values, the longest first. `None` if there are none.
+    fn values_pattern(&self) -> Option<Regex> {
+        let is_masked = |value: &&String| (MIN_VALUE_BYTES..MAX_VALUE_BYTES).contains(&value.len());
+        let mut values = Vec::from_iter(self.rules.secrets.iter().filter(is_masked));
+        values.sort_by_key(|value| std::cmp::Reverse(value.len()));
+        let literals = Vec::from_iter(values.into_iter().map(|value| regex::escape(value)));
+        // The size of a command bounds that of the pattern.
+        let pattern = RegexBuilder::new(&literals.join("|")).size_limit(usize::MAX).build();
+        pattern.ok().filter(|_| !literals.is_empty())
+    }
+}
+
+async fn read_variables(
+    cas: &dyn Cas,
+    action: Digest,
+) -> Result<Vec<(String, String)>, bbb_action_diff::Error> {
+    let action = bbb_action_diff::read_action(cas, action).await?;
+    let command = bbb_action_diff::read_command(cas, action.command).await?;
+    let variables = command.environment.iter();
+    Ok(variables.map(|(name, value)| (name.to_string(), value.to_string())).collect())
+}
+
+/// The latest rows of the test's action, or else those in its build, which take much longer to
+/// read.
+async fn rows_of_test(request: &PageRequest, test: &TestRun<'_>) -> Result<Vec<ActionRow>> {
+    // A guest's own index is empty. Nothing of these rows is shown.
+    let index = &request.site.index;
+    let before = Timestamp(test.end.0.saturating_add(CLOCK_MARGIN_US));
+    let mut rows = index.target_actions(test.label, Some(before), MAX_SEARCHED_ROWS).await?;
+    let may_have_more = rows.len() == MAX_SEARCHED_ROWS || test.expects_row;
+    rows.retain(|row| row.mnemonic == "TestRunner");
+    if may_have_more && rows.iter().all(|row| row.invocation != test.build) {
+        let label = test.label.to_owned();
+        let of_test = move |row: ActionRow| {
+            (row.target == label && row.mnemonic == "TestRunner").then_some(row)
+        };
+        rows.extend(index.map_actions_of(test.build, of_test).await?);
+    }
+    Ok(rows)
+}
+
+/// A value as it is printed, and as the writers of `test.xml` escape it.
+fn spellings(value: &str) -> Vec<String> {
+    let value = value.trim_start_matches("Bearer ").trim_start_matches("Basic ");
+    let in_text = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    let in_attribute = in_text.replace('"', "&quot;");
+    let with_apostrophe = ["&apos;", "&#39;", "&#x27;"].map(|it| in_attribute.replace('\'', it));
+    let of_go = in_text.replace('"', "&#34;").replace('\'', "&#39;");
+    [value.to_owned(), in_text, in_attribute, of_go].into_iter().chain(with_apostrophe).collect()
 }
 
 #[cfg(test)]
@@ -77,9 +245,17 @@ mod tests {
     #[test]
     fn masks_bare_values_of_the_action_and_secrets_between_colours() {
         let variables = [("API_TOKEN", "made-up-4242"), ("TMPDIR", "/tmp/folder")];
-        let secrets = Secrets::default().with_secret_variables(variables.into_iter());
+        let secrets = Secrets::default().with_variables(variables.into_iter());
         let screen = secrets.screen(b"made-up-4242 in /tmp/folder\nPASSWORD=\x1b[1mother\x1b[0m");
         assert_eq!(screen.text(), "<redacted> in /tmp/folder\nPASSWORD=<redacted>\n");
         assert!(secrets.output(b"\x1b[1mTOKEN=a\x1b[0m").starts_with("\x1b[1m"));
+    }
+
+    #[test]
+    fn shows_no_output_if_a_fault_hides_the_command() {
+        let fault = bbb_store::Error::unavailable("the bucket", std::io::Error::other("down"));
+        let secrets = Secrets::default().with_command(Err(fault.into()));
+        assert!(!secrets.output(b"made-up-4242").contains("made-up") && secrets.check().is_err());
+        assert_ne!(secrets.fingerprint(), Secrets::default().fingerprint());
     }
 }

@@ -1,67 +1,32 @@
-//! The web UI's cookie handlers: sign-in and sign-out, share links that open one build without a
-//! sign-in, and the colour theme. Also the response to a visitor who lacks a permission.
+//! The web UI's cookie handlers: sign-in, sign-out and the colour theme. Also the response to a
+//! visitor who lacks a permission.
 
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use bbb_access::{Credential, Rights, SESSION_COOKIE, TOKEN_HEADER, cookies};
-use bbb_html::{Nav, Page, Tabs, Theme, Tone, Url, banner, command, format};
+use bbb_access::{Credential, Rights, SESSION_COOKIE, TOKEN_HEADER};
+use bbb_html::{AccessLevel, Nav, Page, Theme, Tone, Url, banner};
 use bbb_rows::AuditEvent;
 use http::header::SET_COOKIE;
 use http::{Method, StatusCode};
 use maud::html;
-use serde::Serialize;
+use tokio::time::timeout;
 
 use crate::access::Visitor;
 use crate::error::Error;
 use crate::request::{PageRequest, PageResult, THEME_COOKIE};
-use crate::routes::{Audience, Handler, Routes};
-use crate::urls;
+use crate::routes::{Audience, Routes};
 
-const SHARE_COOKIE: &str = "bbb_share";
-
-const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 const SESSION_DAYS: u32 = 30;
 const THEME_DAYS: u32 = 365;
-const DEFAULT_SHARE_DAYS: u32 = 7;
-const MAX_SHARE_DAYS: u32 = 90;
-/// How many shared builds a browser remembers. Opening a link again brings its build back.
-const MAX_SHARES_IN_COOKIE: usize = 10;
+const MAX_SIGN_OUT_WAIT: Duration = Duration::from_secs(20);
 
 pub(crate) fn routes(routes: &mut Routes) {
     routes.add(Method::POST, "/login", Audience::Anyone, sign_in);
     routes.add(Method::POST, "/logout", Audience::Anyone, sign_out);
     routes.add(Method::POST, "/theme", Audience::Anyone, set_theme);
     routes.add(Method::GET, "/login", Audience::Anyone, sign_in_page);
-    routes.get("/share/{id}", share);
-}
-
-/// Runs `handler` for a visitor who may not see the whole cluster, but has a share link for the
-/// build `{id}` or may see some instances, and refuses any other.
-pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handler) -> PageResult {
-    let with_share_token = |token: &str| {
-        let visitor =
-            Visitor::from_share_link(&request.site.gate, token, request.param("id"), request.now)?;
-        Some(PageRequest { visitor, ..request.clone() })
-    };
-    let cookie_tokens = || cookies(&request.headers, SHARE_COOKIE);
-    if let Some(token) = request.url.get("share")
-        && let Some(authorized) = with_share_token(token)
-    {
-        // The cookie opens the build's other pages, whose links carry no token.
-        let mut tokens = vec![token];
-        tokens
-            .extend(cookie_tokens().filter(|other| *other != token).take(MAX_SHARES_IN_COOKIE - 1));
-        let page = handler.handle(authorized).await?;
-        return with_cookie(request, page, SHARE_COOKIE, &tokens.join("."), MAX_SHARE_DAYS);
-    }
-    if let Some(authorized) = cookie_tokens().find_map(with_share_token) {
-        return handler.handle(authorized).await;
-    }
-    if request.visitor.limited_to_instances().is_some() {
-        return handler.handle(request.clone()).await;
-    }
-    refuse(request, Rights::PAGES)
 }
 
 /// For a visitor who lacks `needed`: the sign-in form for a browser, an error for a program.
@@ -152,7 +117,7 @@ async fn sign_in(request: PageRequest) -> PageResult {
     let gate = &request.site.gate;
     let caller = &request.visitor.caller;
     let typed = request.field("value");
-    let expires = request.now + (DAY * SESSION_DAYS).as_secs();
+    let expires = gate.authenticator().session_expiry(request.now + (DAY * SESSION_DAYS).as_secs());
     // The typed text is tried as the value of the node's required header, then as a token. A node
     // that has neither needs no sign-in.
     let session = match (gate.authenticator().sign_in(&typed, expires), request.identities()) {
@@ -180,13 +145,37 @@ async fn sign_in(request: PageRequest) -> PageResult {
     }
 }
 
+/// The browser loses its cookie even if the cluster cannot store the sign-out.
 async fn sign_out(request: PageRequest) -> PageResult {
-    if let (Ok(identities), Credential::TokenSession(_)) =
-        (request.identities(), request.visitor.caller.credential())
-    {
-        identities.sign_out(&request.visitor.caller, &request.headers).await?;
-    }
-    with_cookie(&request, request.redirect(&Url::new("/"))?, SESSION_COOKIE, "", 0)
+    let (gate, caller) = (&request.site.gate, &request.visitor.caller);
+    let ending =
+        gate.authenticator().sign_out((caller, gate.audit()), &request.headers, request.now);
+    let too_slow = |_| Err(bbb_access::Error::Unavailable("the bucket did not answer".to_owned()));
+    let ended = timeout(MAX_SIGN_OUT_WAIT, ending).await.unwrap_or_else(too_slow);
+    let response = match ended {
+        Ok(()) => {
+            if matches!(caller.credential(), Credential::Session(_) | Credential::TokenSession(_)) {
+                // A node that does not answer reads the change by itself within seconds.
+                request.site.token_support.announce_revocation().await;
+            }
+            request.redirect(&Url::new("/"))?
+        }
+        Err(cause) => {
+            let detail = format!(
+                "A copy of its cookie may stay valid until it expires, or until the token or \
+                 secret with which you signed in is withdrawn. Cause: {cause}."
+            );
+            let page = Page::new(Nav::None, "Only this browser is signed out").body(banner(
+                Tone::Warn,
+                "The cluster could not store the sign-out",
+                detail,
+            ));
+            let signed_out =
+                PageRequest { access_level: AccessLevel::SharedBuildOnly, ..request.clone() };
+            (StatusCode::SERVICE_UNAVAILABLE, signed_out.html(&page)).into_response()
+        }
+    };
+    with_cookie(&request, response, SESSION_COOKIE, "", 0)
 }
 
 async fn set_theme(request: PageRequest) -> PageResult {
@@ -200,7 +189,7 @@ async fn set_theme(request: PageRequest) -> PageResult {
     )
 }
 
-fn with_cookie(
+pub(crate) fn with_cookie(
     request: &PageRequest,
     response: Response,
     name: &str,
@@ -209,55 +198,4 @@ fn with_cookie(
 ) -> PageResult {
     let cookie = request.site.access.cookie(name, value, DAY * days);
     Ok(([(SET_COOKIE, cookie)], response).into_response())
-}
-
-#[derive(Serialize)]
-struct ShareLink {
-    url: String,
-    /// Null where the pages need no sign-in, and the link is the build's plain address.
-    expires_ms: Option<i64>,
-}
-
-async fn share(request: PageRequest) -> PageResult {
-    let id = request.param("id");
-    let days = request.parsed("days")?.unwrap_or(DEFAULT_SHARE_DAYS);
-    if !(1..=MAX_SHARE_DAYS).contains(&days) {
-        return Err(Error::bad_request(format!("A link can last 1 to {MAX_SHARE_DAYS} days.")));
-    }
-    let access = &request.site.access;
-    let expires = request.now + (DAY * days).as_secs();
-    let token = request.visitor.share_link_token(id, expires);
-    let path = urls::build(id).with("share", token.as_deref().unwrap_or_default());
-    let link = ShareLink {
-        url: format!("{}{path}", access.base_url(&request.host)),
-        expires_ms: token.map(|_| expires as i64 * 1000),
-    };
-    request.respond(&link, |link| draw_share(&request, link, days))
-}
-
-fn draw_share(request: &PageRequest, link: &ShareLink, chosen_days: u32) -> Page {
-    let id = request.param("id");
-    let mut lifetimes = Tabs::new();
-    for days in [1, DEFAULT_SHARE_DAYS, 30, MAX_SHARE_DAYS] {
-        let label = format::plural(days.into(), "day");
-        lifetimes = lifetimes.tab(&label, &request.url.with("days", days), days == chosen_days);
-    }
-    let page = Page::new(Nav::Builds, "Share this build").crumb("Builds", &urls::build_list());
-    page.crumb(format::short(id), &urls::build(id)).body(html! {
-        div.stack {
-            @if let Some(expires_ms) = link.expires_ms {
-                p {
-                    "Until " (format::time(expires_ms)) ", this link opens the build with its log, "
-                    "tests and files, without signing in. It opens nothing else."
-                }
-                (lifetimes.segmented("Valid for"))
-            } @else {
-                p { "These pages need no sign-in. Whoever can connect to the node can open this build and every other." }
-            }
-            (command(&link.url))
-            @if request.site.access.client_certificates {
-                p.muted { "The reader needs a client certificate to connect." }
-            }
-        }
-    })
 }

@@ -32,6 +32,8 @@ pub struct Site {
     pub cluster: Box<dyn ClusterStatusSource>,
     /// Authenticates visitors, and gives them blobs and action results.
     pub gate: Gate,
+    /// Spreads revocations, and writes invitations.
+    pub token_support: Box<dyn crate::TokenSupport>,
     /// The scheduler.
     pub dispatch: Arc<dyn Dispatch>,
     /// Queued and running actions.

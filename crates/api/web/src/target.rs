@@ -259,11 +259,12 @@ fn tests_table(rows: &[AllColumns<TestRow>]) -> Table {
             }
         };
         let log = bbb_action_diff::parse_digest(&row.digest_function, &row.log);
+        let run = crate::secrets::TestRun::ended(&row.target, &row.invocation, row.ts);
         table.row(&[
             &result,
             &build_link(&row.invocation),
             &html! { (row.branch) " " code.muted { (format::short(&row.commit_sha)) } },
-            &html! { @if let Some(log) = log { a href=(urls::blob(&row.instance, &log, "test.log")) { "test.log" } } },
+            &html! { @if let Some(log) = log { a href=(run.link(&urls::blob(&row.instance, &log, "test.log"))) { "test.log" } } },
             &format::micros(row.duration_us),
             &time_ago(row.ts),
         ]);

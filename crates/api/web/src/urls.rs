@@ -62,8 +62,9 @@ pub(crate) fn raw(instance: &str, digest: &Digest, name: &str) -> Url {
     digest_url("/raw", instance, digest).with("name", name)
 }
 
-/// The page of a file or directory at `path`. A symbolic link has none.
-pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str) -> Option<Url> {
+/// The page of a file or directory at `path`, which masks the secrets of `action`. A symbolic link
+/// has none.
+pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str, action: &str) -> Option<Url> {
     let url = match node {
         TreeNode::File { digest, .. } => blob(instance, digest, ""),
         TreeNode::Directory { digest } => tree(instance, digest),
@@ -71,7 +72,7 @@ pub(crate) fn entry(instance: &str, node: &TreeNode, path: &str) -> Option<Url> 
             .with("packed", format!("{}/{}", digest.hex(), digest.size_bytes())),
         TreeNode::Symlink { .. } => return None,
     };
-    Some(url.with("name", path))
+    Some(url.with("name", path).with("action", action))
 }
 
 fn digest_url(root: &str, instance: &str, digest: &Digest) -> Url {

@@ -1,7 +1,7 @@
 //! The subcommand `init`: writes the files that set up a cluster, from the flags of its first node.
 
 mod bazelrc;
-pub(super) mod certificates;
+pub(crate) mod certificates;
 mod clients;
 pub(super) mod derived;
 mod inherited;

@@ -90,6 +90,7 @@ impl ServiceDependencies<'_> {
             &self.settings.node_name,
             access_rules(self.settings)?,
             self.identities.cloned(),
+            self.distrust.writers.sign_outs(),
             self.audit.clone(),
             Arc::clone(self.instances),
         ))

@@ -21,7 +21,7 @@ use tokio::{net::TcpListener, sync::watch};
 use crate::{
     flags::{Settings, WebUiMode},
     health::{NodeHealth, kinds::Severity},
-    node::services::ServiceDependencies,
+    node::{services::ServiceDependencies, token_support::NodeTokenSupport},
     operator::bucket_usage,
 };
 
@@ -44,7 +44,8 @@ pub(crate) async fn start(
     if flags.mode == WebUiMode::Off {
         return Ok(None);
     }
-    let router = bbb_web::router(site(node, gate, node.settings.client_address(bound), load));
+    let router =
+        bbb_web::router(site(node, gate, node.settings.client_address(bound), load, tls.clone()));
     let Some(address) = flags.listen else { return Ok(Some(router)) };
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| {
@@ -66,6 +67,7 @@ fn site(
     gate: &Gate,
     address: SocketAddr,
     load: watch::Receiver<MemberLoad>,
+    tls: Option<Arc<ClientTls>>,
 ) -> Site {
     let ServiceDependencies { settings, insight, .. } = *node;
     let members = match node.cluster {
@@ -94,6 +96,7 @@ fn site(
             row_writer: insight.row_writer.clone(),
         }),
         gate: gate.clone(),
+        token_support: Box::new(NodeTokenSupport { fitness: node.fitness.cloned(), tls }),
         dispatch: node.scheduler.dispatch(),
         tracker: node.tracker.clone(),
         logs: Arc::clone(&node.logs.all),

@@ -24,6 +24,15 @@ pub struct Invitation {
     pub(crate) authorities: Vec<CertificateDer<'static>>,
 }
 
+impl Invitation {
+    /// An invitation to `server`, which is written as for Bazel. `None` if that is no address.
+    pub fn new(token: &str, server: &str, ca: Option<CertificateDer<'static>>) -> Option<Self> {
+        let server = Address::of_bazel_flag(server)?;
+        let authorities = Vec::from_iter(ca.filter(|_| server.is_tls));
+        Some(Self { token: token.to_owned(), server, authorities })
+    }
+}
+
 impl fmt::Display for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.token, self.server)?;

@@ -65,6 +65,8 @@ pub struct RowIndex {
     pub(crate) sql_queries: Arc<Semaphore>,
     /// The instances that queries see; `None` for the whole cluster.
     instances: Option<Arc<InstanceSet>>,
+    /// Whether the table `audit` is empty for queries.
+    pub(crate) hides_audit: bool,
 }
 
 /// The size of a table.
@@ -109,6 +111,7 @@ impl RowIndex {
             queries,
             sql_queries: Arc::new(Semaphore::new(1)),
             instances: None,
+            hides_audit: false,
         }
     }
 
@@ -117,6 +120,12 @@ impl RowIndex {
     #[must_use]
     pub fn restricted_to(&self, instances: InstanceSet) -> Self {
         Self { instances: Some(Arc::new(instances)), ..self.clone() }
+    }
+
+    /// The same index for a reader who is no administrator, and so may not read the table `audit`.
+    #[must_use]
+    pub fn without_audit(self) -> Self {
+        Self { hides_audit: true, ..self }
     }
 
     /// An index of `rows` in a row archive in memory, for tests and examples.
@@ -175,7 +184,8 @@ impl RowIndex {
         if self.instances.is_some() {
             return Ok(Vec::new());
         }
-        self.read(|db| {
+        let hidden = self.hides_audit.then_some(RowTable::Audit);
+        self.read(move |db| {
             let mut select = db.prepare(
                 "SELECT (SELECT coalesce(sum(row_count), 0) FROM parts WHERE of_table = ?1),
                         (SELECT coalesce(sum(bytes), 0) FROM day_files WHERE of_table = ?1)",
@@ -185,7 +195,7 @@ impl RowIndex {
                     select.query_row([table.name()], |row| row.try_into())?;
                 Ok(TableCount { table, rows: rows.unsigned_abs(), bytes: bytes.unsigned_abs() })
             };
-            RowTable::ALL.iter().map(count).collect()
+            RowTable::ALL.iter().filter(|table| Some(**table) != hidden).map(count).collect()
         })
         .await
     }

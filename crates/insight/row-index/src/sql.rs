@@ -84,8 +84,10 @@ impl RowIndex {
             return Err(Error::Unavailable("another query is running; try again".into()));
         };
         let permit = Arc::new(permit);
-        self.with_snapshot(|snapshot| run(snapshot, text.to_owned(), limit, Arc::clone(&permit)))
-            .await
+        self.with_snapshot(|snapshot| {
+            run(snapshot, text.to_owned(), limit, self.hides_audit, Arc::clone(&permit))
+        })
+        .await
     }
 }
 
@@ -93,6 +95,7 @@ async fn run(
     snapshot: Snapshot,
     text: String,
     limit: Duration,
+    hides_audit: bool,
     permit: Arc<OwnedSemaphorePermit>,
 ) -> Result<SqlResult> {
     let statement = text.clone();
@@ -106,7 +109,9 @@ async fn run(
         notes.extend(copy_builds(&snapshot, session, max_bytes).await?);
     }
     for &table in &tables {
-        notes.extend(if isolated_db.is_some() && !is_by_instance(table) {
+        notes.extend(if hides_audit && table == RowTable::Audit {
+            Some("Only administrators may read the table audit, so it is empty for you.".to_owned())
+        } else if isolated_db.is_some() && !is_by_instance(table) {
             let name = table.name();
             Some(format!("The table {name} describes the whole cluster, so it is empty for you."))
         } else {
@@ -167,6 +172,8 @@ fn prepare_tables(db: &mut Connection, text: &str) -> Result<BTreeSet<RowTable>>
 fn allow_only_reads(context: AuthContext<'_>) -> Authorization {
     use AuthAction::{Function, Read, Recursive, Select};
     match context.action {
+        // This column holds the latest rows of all tables, also of `audit`. It reads as NULL.
+        Read { table_name: "part_sources", column_name: "segment" } => Authorization::Ignore,
         Select | Recursive | Read { .. } | Function { .. } => Authorization::Allow,
         _ => Authorization::Deny,
     }

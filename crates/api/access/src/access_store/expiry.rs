@@ -37,7 +37,7 @@ impl AccessStore {
         }
     }
 
-    async fn delete_expired(&self, now: u64) -> Result<(), Error> {
+    pub(crate) async fn delete_expired(&self, now: u64) -> Result<(), Error> {
         if due_for_deletion(&*self.objects.lock().await, now).is_empty() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Error,
-    entries::{AccessEntry, StoredToken, TokenHash, TokenKind},
+    entries::{AccessEntry, StoredToken, TokenHash},
 };
 
 impl AccessStore {
@@ -28,13 +28,12 @@ impl AccessStore {
         self.delete(&mut objects, vec![name]).await
     }
 
-    /// Revokes a token of the policy file, which has no object of its own.
-    pub(crate) async fn revoke_defined(
+    /// Revokes a token of the policy file or a session cookie, which have no object of their own.
+    pub(crate) async fn put_revocation(
         &self,
         hash: TokenHash,
-        token: StoredToken,
+        record: StoredToken,
     ) -> Result<(), Error> {
-        let record = StoredToken { kind: TokenKind::Named, ..token };
         self.put(hash.revocation_name(), AccessEntry::Token(record)).await?;
         self.objects.lock().await.update_copies().await;
         Ok(())
@@ -57,6 +56,7 @@ mod tests {
     use object_store::{ObjectStoreExt as _, memory::InMemory};
 
     use super::*;
+    use crate::entries::TokenKind;
 
     fn token(kind: TokenKind, expires: Option<u64>) -> AccessEntry {
         let (name, created_by) = ("leaked".to_owned(), String::new());

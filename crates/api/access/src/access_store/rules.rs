@@ -18,7 +18,7 @@ pub(super) const CHANGE_STAMP: &str = "changed";
 const TOKEN_COPY_PREFIX: &str = "known-";
 
 pub(super) struct EntryRules {
-    /// A node without a policy file reads only the distrusted writers.
+    /// A node without a policy file reads only the distrusted writers and the revocations.
     pub(super) has_tokens: bool,
 }
 
@@ -37,7 +37,7 @@ impl ListRules for EntryRules {
     }
 
     fn includes(&self, name: &str) -> bool {
-        is_distrust(name) || self.has_tokens && name != CHANGE_STAMP
+        is_distrust(name) || is_revocation(name) || self.has_tokens && name != CHANGE_STAMP
     }
 
     /// Distrusted writers and revocations stay in force without their objects, because a bucket on

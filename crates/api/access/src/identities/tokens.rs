@@ -52,6 +52,42 @@ impl Identities {
         name: &str,
         lifetime: Option<&str>,
     ) -> Result<String, Error> {
+        self.add_token(by, name, lifetime, new_token()).await
+    }
+
+    /// As [`Self::create_token`], for a form that a browser may send twice. With the same random
+    /// `form_id` and the same values, every node returns the same token.
+    ///
+    /// # Errors
+    /// Also if that token was revoked.
+    pub async fn create_token_once(
+        &self,
+        by: &Caller,
+        name: &str,
+        lifetime: &str,
+        form_id: &str,
+    ) -> Result<String, Error> {
+        let snapshot = self.access_store.catch_up().await?;
+        let form = format!("{:?}", [by.name(), name, lifetime, form_id]);
+        let key = snapshot.keys.first().ok_or_else(secret_is_gone)?;
+        let token = format!("{TOKEN_PREFIX}{}", key.token_of_form(&form));
+        let hash = TokenHash::of(&token);
+        if snapshot.revoked.contains_key(&hash) {
+            return Err(Error::invalid("this form has already made a token, which is revoked"));
+        }
+        if snapshot.tokens.contains_key(&hash) {
+            return Ok(token);
+        }
+        self.add_token(by, name, Some(lifetime), token).await
+    }
+
+    async fn add_token(
+        &self,
+        by: &Caller,
+        name: &str,
+        lifetime: Option<&str>,
+        token: String,
+    ) -> Result<String, Error> {
         let name = name.trim().trim_start_matches("token:");
         check_token_name(name).map_err(Error::Invalid)?;
         let lifetime = lifetime.map(str::trim).filter(|text| !text.is_empty()).map(|text| {
@@ -69,7 +105,6 @@ impl Identities {
             );
             return Err(Error::Invalid(what));
         }
-        let token = new_token();
         let hash = TokenHash::of(&token);
         let stored = StoredToken {
             kind: TokenKind::Named,
@@ -113,7 +148,8 @@ impl Identities {
                 || token.name == which
             {
                 if token.kind == TokenKind::Policy {
-                    self.access_store.revoke_defined(hash, token).await?;
+                    let record = StoredToken { kind: TokenKind::Named, ..token };
+                    self.access_store.put_revocation(hash, record).await?;
                 } else {
                     self.access_store.delete_token(hash).await?;
                 }
@@ -182,9 +218,7 @@ impl Identities {
         expires: u64,
     ) -> Result<String, Error> {
         let signed = self.sign(TokenPurpose::TokenSession(hash), expires);
-        let signed = signed.ok_or_else(|| {
-            Error::Unavailable("the cluster's secret is gone; restart a node".into())
-        })?;
+        let signed = signed.ok_or_else(secret_is_gone)?;
         let caller = Caller { identity: Some(identity.into()), ..visitor.clone() };
         self.audit
             .record(&caller, AuditEvent::SignedIn, &format!("browser, id {}", hash.id()))
@@ -267,6 +301,10 @@ impl Identities {
 /// The Unix time at which a token with this `lifetime` expires, if it is created now.
 pub(super) fn expiry_after(lifetime: Duration) -> u64 {
     now().saturating_add(lifetime.as_secs())
+}
+
+fn secret_is_gone() -> Error {
+    Error::Unavailable("the cluster's secret is gone; restart a node".into())
 }
 
 fn listed(hash: TokenHash, token: &StoredToken) -> ListedToken {

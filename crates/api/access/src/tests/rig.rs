@@ -37,8 +37,14 @@ impl Rig {
         let instances = Arc::new(Instances::new(move |_| stores.clone()));
         let rules =
             AccessRules { writers: vec!["x-key=root".parse().unwrap()], ..Default::default() };
-        let gate =
-            Gate::for_clients("one", rules, Some(identities.clone()), Audit::default(), instances);
+        let gate = Gate::for_clients(
+            "one",
+            rules,
+            Some(identities.clone()),
+            identities.writers().sign_outs(),
+            Audit::default(),
+            instances,
+        );
         Self { identities, gate, blobs, policy, _tasks: tasks }
     }
 

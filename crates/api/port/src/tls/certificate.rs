@@ -1,6 +1,6 @@
 //! Reads the fields of an X.509 certificate (RFC 5280, section 4.1) that rustls does not expose:
 //! the end of its validity and its version, because the server checks its own certificate, and the
-//! common name of its subject.
+//! names of its subject and its issuer.
 
 use std::{
     sync::Arc,
@@ -43,6 +43,11 @@ pub(crate) fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
     let name = certificate.subject().iter_common_name().last()?;
     // `as_str` would refuse a TeletexString, which older tools write for names with an underscore.
     str::from_utf8(name.as_slice()).ok().map(Arc::from)
+}
+
+/// The name of the certificate's issuer, and whether that is also its subject.
+pub(super) fn issuer(certificate: &[u8]) -> Option<(String, bool)> {
+    parse(certificate).map(|it| (it.issuer().to_string(), it.issuer() == it.subject()))
 }
 
 fn parse(certificate: &[u8]) -> Option<X509Certificate<'_>> {

@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::addressed_blob::AddressedBlob;
+use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::Result;
 use crate::excerpt::{self, Excerpt};
 use crate::memo::blocking;
@@ -95,7 +95,8 @@ impl OutputTail {
             Err(bbb_store::Error::Missing(_)) => return Ok(Self { size_bytes, ..Self::default() }),
             read => read?,
         };
-        let url = Some(urls::raw(&address.instance, &digest, name));
+        let url = urls::raw(&address.instance, &digest, name);
+        let url = Some(url.with("action", digest_text(&address.digest)));
         let (name, secrets) = (name.to_owned(), secrets.clone());
         blocking(move || {
             let screen = failed.then(|| secrets.screen(&bytes));

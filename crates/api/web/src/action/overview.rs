@@ -226,6 +226,7 @@ fn resource_figures(row: &ActionRow) -> Markup {
 
 fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Markup {
     let mut table = Table::new("Outputs", [Column::prose("Path"), Column::number("Size")]);
+    let action = digest_text(&viewed.address.digest);
     let end = entries.len().min(offset + OUTPUTS_PER_PAGE);
     for TreeEntry { name, node } in &entries[offset..end] {
         let size = match node {
@@ -234,7 +235,7 @@ fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Marku
             TreeNode::Directory { .. } | TreeNode::Tree { .. } => "directory".to_owned(),
         };
         table.row(&[
-            &html! { a.mono href=[urls::entry(&viewed.address.instance, node, name)] { (name) } },
+            &html! { a.mono href=[urls::entry(&viewed.address.instance, node, name, &action)] { (name) } },
             &size,
         ]);
     }

@@ -72,7 +72,7 @@ fn draw(request: &PageRequest, viewed: &ViewedAction, explanation: &WhyView<'_>)
         @if explanation.causes.iter().any(|cause| !explanation.sentence.contains(&cause.name)) {
             (section("Root causes", html! { ul { @for cause in explanation.causes { li { (diff::cause(cause)) } } } }))
         }
-        @if let Some(changes) = &explanation.diff { (diff::action(instance, changes)) }
+        @if let Some(changes) = &explanation.diff { (diff::action(&viewed.address, changes)) }
         (section("In a terminal", command(&in_terminal)))
     })
 }

@@ -269,7 +269,7 @@ fn differing_files(conflict: &Conflict) -> Markup {
                 code { (cells::clipped(path)) }
                 @for (label, digest) in [("first", first), ("second", second)] {
                     @if let Some(digest) = bbb_action_diff::parse_digest(&conflict.digest_function, digest) {
-                        " · " a href=(urls::blob(&conflict.instance, &digest, path)) { (label) }
+                        " · " a href=(urls::blob(&conflict.instance, &digest, path).with("action", &conflict.action)) { (label) }
                     }
                 }
             }

@@ -83,8 +83,10 @@ pub(super) async fn tables(request: PageRequest) -> PageResult {
             counts.iter().find(|it| it.table == *table).map(|it| (it.rows, it.bytes)).unzip();
         TableView { name: table.name(), doc: table.doc(), rows, bytes, columns: table.columns() }
     };
-    let is_visible =
-        |table: &&bbb_rows::RowTable| !request.is_restricted() || is_by_instance(**table);
+    let is_visible = |table: &&bbb_rows::RowTable| match table {
+        bbb_rows::RowTable::Audit if !request.visitor.is_administrator() => false,
+        _ => !request.is_restricted() || is_by_instance(**table),
+    };
     let tables = bbb_rows::RowTable::ALL.iter().filter(is_visible).map(view).collect();
     request.respond(&TablesView { tables }, |view| {
         let extras = "The query box also has the table `builds`: one row for each build, with the columns of \

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::headline::{Headline, Sentence};
 use crate::listings::{build_link, time_ago};
 use crate::request::{PageRequest, PageResult};
-use crate::secrets::Secrets;
+use crate::secrets::{Secrets, TestRun};
 use crate::{excerpt, urls};
 
 /// How much of the end of each log is read, and shown.
@@ -111,8 +111,8 @@ pub(super) async fn logs(request: PageRequest) -> PageResult {
         Error::not_found("No flake of this test", "Check the label, or choose a longer period.")
     })?;
     let (failed_log, passed_log) = tokio::try_join!(
-        read_log_tail(&request, &test.failed),
-        read_log_tail(&request, &test.passed)
+        read_log_tail(&request, &test.target, &test.failed),
+        read_log_tail(&request, &test.target, &test.passed)
     )?;
     let page = Page::new(Nav::Tests, &test.target)
         .crumb("Flaky tests", &parameters::same_period(&request, "/tests/flaky"))
@@ -133,8 +133,8 @@ pub(super) async fn logs(request: PageRequest) -> PageResult {
     response::send(&request, page, &[Headline::new("flaky_test", Tone::Warn, text)], &logs, || {
         html! {
             div.columns {
-                (log_section("Failed", &logs.test.failed, logs.failed_log.as_deref()))
-                (log_section("Passed on the same inputs", &logs.test.passed, logs.passed_log.as_deref()))
+                (log_section("Failed", &logs.test.target, &logs.test.failed, logs.failed_log.as_deref()))
+                (log_section("Passed on the same inputs", &logs.test.target, &logs.test.passed, logs.passed_log.as_deref()))
             }
             (section_with("Builds in which it flaked", "Latest first", builds_table(&logs.builds)))
         }
@@ -166,7 +166,8 @@ fn builds_table(builds: &[FlakyBuild]) -> Table {
     table
 }
 
-fn log_section(title: &str, run: &LoggedTestRun, text: Option<&str>) -> Markup {
+fn log_section(title: &str, label: &str, run: &LoggedTestRun, text: Option<&str>) -> Markup {
+    let test = TestRun::ended(label, &run.invocation, Timestamp(run.ts));
     let body = html! {
         ul.meta {
             li { (format::time(run.ts / 1000)) }
@@ -174,7 +175,7 @@ fn log_section(title: &str, run: &LoggedTestRun, text: Option<&str>) -> Markup {
                 li { a href=(urls::build(&run.invocation)) { "Build " (format::short(&run.invocation)) } }
             }
             @if let Some((instance, digest)) = text.and(log_digest(run)) {
-                li { a href=(urls::raw(instance, &digest, "test.log")) { "Whole log" } }
+                li { a href=(test.link(&urls::raw(instance, &digest, "test.log"))) { "Whole log" } }
             }
         }
         @if let Some(text) = text {
@@ -191,7 +192,11 @@ fn log_digest(run: &LoggedTestRun) -> Option<(&str, Digest)> {
     Some((&log.instance, bbb_action_diff::parse_digest(&log.digest_function, &log.digest)?))
 }
 
-async fn read_log_tail(request: &PageRequest, run: &LoggedTestRun) -> Result<Option<String>> {
+async fn read_log_tail(
+    request: &PageRequest,
+    label: &str,
+    run: &LoggedTestRun,
+) -> Result<Option<String>> {
     let Some((instance, digest)) = log_digest(run) else { return Ok(None) };
     let end = ReadOptions::part(digest.size_bytes().saturating_sub(MAX_LOG_BYTES), None);
     let blob = match request.stores(instance)?.cas.get(digest, end).await {
@@ -200,5 +205,7 @@ async fn read_log_tail(request: &PageRequest, run: &LoggedTestRun) -> Result<Opt
     };
     let pieces: Vec<Bytes> = blob.into_stream().try_collect().await?;
     let end = pieces.concat();
-    Ok(Some(Secrets::of(&request.site).output(excerpt::whole_lines(&end, digest.size_bytes()))))
+    let test = TestRun::ended(label, &run.invocation, Timestamp(run.ts));
+    let secrets = Secrets::of(&request.site).with_test(request, &test).await;
+    Ok(Some(secrets.output(excerpt::whole_lines(&end, digest.size_bytes()))))
 }

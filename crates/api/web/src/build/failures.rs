@@ -19,7 +19,7 @@ use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
 use super::paging::{PageWindow, Paged};
 use super::repeat::{RepeatCommand, shell_line};
-use super::{attachment, labels, test_clues, test_list};
+use super::{attachment, labels, masking, test_clues, test_list};
 use crate::action_failure::{self, ActionFailure};
 use crate::error::Result;
 use crate::excerpt::Excerpt;
@@ -197,7 +197,7 @@ impl<'a> FailureContext<'a> {
             row.failed && &*row.mnemonic == "TestRunner" && *row.target == test.label
         };
         let rows: Vec<_> = self.actions.all.iter().filter(is_failed_test_row).collect();
-        let secrets = attachment::secrets(request, rows.first().copied()).await;
+        let secrets = masking::of_test(request, build, test).await;
         let read_log = async {
             let file = attempt.and_then(TestAttempt::log)?;
             let failed = test.status != TestStatus::Timeout;
@@ -317,14 +317,7 @@ impl<'a> FailureContext<'a> {
     /// The output of an action as Bazel printed it below its error.
     fn console_copy(&self, message: &BazelError<'_>) -> Option<ConsoleCopy> {
         let text = |index: usize| self.log.line(index).map_or("", |line| line.text());
-        let mut lines = message.lines.start + 1..message.lines.end;
-        // The command follows the error under --verbose_failures, and then some hints.
-        let is_hint = |line: &str| {
-            line.starts_with("Use --sandbox_debug") || line.starts_with("# Execution platform")
-        };
-        lines.start =
-            lines.clone().rfind(|&index| is_hint(text(index))).map_or(lines.start, |hint| hint + 1);
-        lines.start = lines.clone().find(|&index| !text(index).is_empty())?;
+        let lines = masking::output_lines(self.log, message)?;
         Some(ConsoleCopy {
             has_redaction: lines.clone().any(|index| text(index).contains(REDACTED)),
             excerpt: self.with_link_to_log(Excerpt::of_failure(self.log, lines, EXCERPT_LINES)),

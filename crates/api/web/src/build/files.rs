@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::attachment;
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
+use super::masking;
 use super::paging::{PageWindow, Paged, TextFilter};
 use super::test_list::attempt_name;
 use crate::access::Visitor;
@@ -93,9 +94,14 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
 
 pub(super) async fn download(request: PageRequest, build: Invocation) -> PageResult {
     let file = attachment::requested(&request, &build).await?;
-    let (instance, digest) =
-        file.blob().ok_or_else(|| Error::bad_request("The file is on the client."))?;
-    raw::blob(&request.visitor.stores(&instance)?, &digest, &file.name).await
+    let (file, secrets) = masking::of_file(&request, &build, file).await?;
+    match (file.blob(), file.contents) {
+        (Some((instance, digest)), _) => {
+            raw::blob(&request.visitor.stores(&instance)?, &digest, &file.name, secrets).await
+        }
+        (None, Some(text)) => Ok(raw::file(&file.name, secrets.output(text.as_bytes()))),
+        (None, None) => Err(Error::bad_request("The file is on the client.")),
+    }
 }
 
 fn list(request: &PageRequest, build: &Invocation) -> Result<Paged<ListedFile>> {

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bbb_access::Credential;
 use bbb_build_events::{Build, CommitLink, File, Outcome};
 use bbb_html::Url;
 use bbb_misses::Misses;
@@ -15,6 +16,7 @@ use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_row_index::Attempts;
 use bbb_rows::{BuildStatus, InvocationAttemptId, Timestamp};
 use bbb_timeline::{ActionConverter, ActionSet, BuildSummary};
+use http::StatusCode;
 use serde::Serialize;
 
 use super::attempts::{self, InvocationAttempt};
@@ -55,6 +57,9 @@ pub(super) struct Invocation {
     /// build.
     #[serde(skip)]
     indexed_id: String,
+    /// Whether another attempt has the same invocation id, or the row index cannot tell.
+    #[serde(skip)]
+    may_share_id: bool,
 }
 
 /// Where the description of a build comes from.
@@ -73,7 +78,43 @@ impl Invocation {
     /// `None` if any part of the build is in another instance: clients choose invocation ids, so
     /// one id can have events and actions in several.
     pub(super) async fn load_for(request: &PageRequest) -> Result<Option<Self>> {
-        Self::load_visible(request, request.param("id")).await
+        let found = Self::load_visible(request, request.param("id")).await?;
+        match found {
+            Some(build) if request.visitor.caller.credential() == Credential::ShareLink => {
+                build.or_shared_attempt(request).await
+            }
+            found => Ok(found),
+        }
+    }
+
+    /// This build if it is the one of the guest's share link, or else the attempt that is.
+    async fn or_shared_attempt(self, request: &PageRequest) -> Result<Option<Self>> {
+        let asked = InvocationAttemptId::parse(self.id());
+        let Some(start_ms) = request.visitor.shared_start_ms.or(asked.start_ms) else {
+            let detail = "Its invocation id was used for several builds. Ask for a new link.";
+            let unclear = Error::new(StatusCode::GONE, "This link names no single build", detail);
+            return if self.may_share_id { Err(unclear) } else { Ok(Some(self)) };
+        };
+        // Without events, a build begins with its earliest request, whose row may arrive late.
+        let has_moved = self.source == BuildSource::Requests && self.start_ms() < start_ms;
+        if self.start_ms() == start_ms || has_moved {
+            return Ok(Some(self));
+        }
+        let shared = InvocationAttemptId { start_ms: Some(start_ms), ..asked };
+        Self::load_visible(request, &shared.to_string()).await
+    }
+
+    /// When the build began, in Unix milliseconds.
+    pub(super) fn start_ms(&self) -> u64 {
+        self.summary.start_ms.try_into().unwrap_or(0)
+    }
+
+    /// The id that finds the stored events of this attempt, even if a later one has begun.
+    pub(super) fn id_of_events(&self) -> String {
+        let id = InvocationAttemptId::parse(self.id());
+        let has_first_event = !self.events.command.is_empty() && self.events.start_ms > 0;
+        let start_ms = has_first_event.then_some(self.events.start_ms).or(id.start_ms);
+        InvocationAttemptId { start_ms, ..id }.to_string()
     }
 
     /// Like [`Self::load_for`], for any build.
@@ -107,6 +148,11 @@ impl Invocation {
     /// The id under which the index has the rows of this attempt.
     pub(super) fn id_in_index(&self) -> &str {
         if self.indexed_id.is_empty() { self.id() } else { &self.indexed_id }
+    }
+
+    /// Whether the row index knows this attempt yet.
+    pub(super) fn is_indexed(&self) -> bool {
+        !self.indexed_id.is_empty()
     }
 
     /// Finds a build by its id as typed, or else in lower case.
@@ -149,6 +195,13 @@ impl Invocation {
             id.trim().clone_into(&mut build.summary.id);
         }
         build.attempts = attempts::list(&attempts.builds, &build.indexed_id, build.summary.status);
+        let invocation = InvocationAttemptId::parse(id.trim()).invocation;
+        let is_other_attempt = |other: &bbb_row_index::Build| {
+            let other = &other.row.invocation;
+            *other != build.indexed_id
+                && InvocationAttemptId::parse(other).invocation.eq_ignore_ascii_case(invocation)
+        };
+        build.may_share_id = index_fault.is_some() || attempts.builds.iter().any(is_other_attempt);
         let count_fault = build.count_own_actions(site, &attempts).await.err();
         let index_fault = index_fault.as_ref().map(ToString::to_string);
         let fault = index_fault.or(count_fault.map(|_| "the rows cannot be read".to_owned()));
@@ -213,6 +266,7 @@ impl Invocation {
             attempts,
             call_output: None,
             indexed_id,
+            may_share_id: false,
         }
     }
 
@@ -230,6 +284,7 @@ impl Invocation {
             warnings: Vec::new(),
             attempts: Vec::new(),
             call_output: None,
+            may_share_id: false,
         }
     }
 

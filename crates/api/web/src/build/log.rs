@@ -15,11 +15,11 @@ use serde::Serialize;
 use super::attachment::{self, UnreadableFile};
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
+use super::masking;
 use super::paging::{PageWindow, Paged, TextFilter};
 use crate::error::{Error, Result};
-use crate::memo::blocking;
+use crate::memo::{DataVersion, blocking};
 use crate::request::{PageRequest, PageResult};
-use crate::secrets::Secrets;
 use crate::site::Site;
 use crate::{excerpt, raw};
 
@@ -65,24 +65,31 @@ pub(super) async fn console(request: PageRequest, build: Invocation) -> PageResu
 }
 
 pub(super) async fn download(request: PageRequest, build: Invocation) -> PageResult {
-    let chunks = request.site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
+    let chunks =
+        request.site.builds.full_log(&build.id_of_events()).await.map_err(Error::unavailable)?;
     Ok(raw::file("build.log", Body::from_stream(chunks)))
 }
 
 pub(super) async fn file(request: PageRequest, build: Invocation) -> PageResult {
     let file = attachment::requested(&request, &build).await?;
+    let (file, secrets) = masking::of_file(&request, &build, file).await?;
     let size_bytes = attachment::size_bytes(&file).unwrap_or(0);
+    let version = build.version(secrets.fingerprint() ^ size_bytes);
     let parse = async {
         match attachment::read_end(&request.visitor, &file, MAX_VIEWED_BYTES).await {
             Ok(bytes) => {
-                let secrets = Secrets::of(&request.site);
                 blocking(move || secrets.screen(excerpt::whole_lines(&bytes, size_bytes))).await
             }
             Err(UnreadableFile::Fault(fault)) => Err(fault.into()),
             Err(error) => Err(Error::not_found("Not in the cache", error.sentence(&file))),
         }
     };
-    let screen = request.site.build_memos.logs.get(&file.uri, build.version(0), parse).await?;
+    let screen = request
+        .site
+        .build_memos
+        .logs
+        .get(&file.uri, DataVersion { growing: false, ..version }, parse)
+        .await?;
     let output = ViewedLog {
         size_bytes,
         truncated: size_bytes > MAX_VIEWED_BYTES,
@@ -97,7 +104,8 @@ pub(super) async fn console_screen(site: &Site, build: &Invocation) -> Result<Ar
     let reads_full_log = needs_full_log(build);
     let parse = async {
         if reads_full_log {
-            let chunks = site.builds.full_log(build.id()).await.map_err(Error::unavailable)?;
+            let chunks =
+                site.builds.full_log(&build.id_of_events()).await.map_err(Error::unavailable)?;
             let chunks: Vec<_> = chunks.try_collect().await.map_err(Error::unavailable)?;
             return blocking(move || ansi::parse(&chunks.concat())).await;
         }

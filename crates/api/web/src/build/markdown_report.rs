@@ -106,7 +106,7 @@ fn details(
 
 /// Whether the report is final: the build no longer changes, or its last event has arrived and the
 /// cluster has recorded as many actions as Bazel counts.
-fn is_final(build: &Invocation) -> bool {
+pub(super) fn is_final(build: &Invocation) -> bool {
     !build.live || build.events.complete && build.summary.action_count() >= build.reported_actions()
 }
 

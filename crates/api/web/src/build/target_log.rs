@@ -8,26 +8,21 @@ use bbb_digest::Digest;
 use bbb_rows::ActionRow;
 use bbb_store::ReadOptions;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
 
 use super::attachment::{self, UnreadableFile};
 use super::invocation::Invocation;
-use super::{call, frame, test_detail, test_list};
+use super::{call, frame, masking, test_list};
 use crate::error::{Error, Result};
-use crate::memo::blocking;
 use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
+use crate::secrets::download::{Chunks, masked};
 use crate::target::full_label;
 
 /// A target with more logs, such as a test with many runs, shows the first ones and says so.
 const MAX_LOGS: usize = 100;
-/// Output is masked in pieces of whole lines, each of at least this size.
-const PIECE_BYTES: usize = 1 << 20;
-
-type Chunks = BoxStream<'static, Result<Bytes, bbb_store::Error>>;
 
 struct Log {
     title: String,
@@ -57,13 +52,16 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         let status = if may_come { StatusCode::ACCEPTED } else { StatusCode::GONE };
         return Ok((status, why).into_response());
     }
+    if let Some(hidden) = logs.iter().find_map(|log| log.secrets.check().err()) {
+        return Ok((StatusCode::ACCEPTED, hidden.detail).into_response());
+    }
     let has_titles = logs.len() > 1;
     let left_out = logs.split_off(logs.len().min(MAX_LOGS)).len();
     let mut parts = Vec::new();
     for Log { title, file, secrets } in logs {
         parts.extend(has_titles.then(|| text(format!("==> {title} <==\n"))));
         match open(&request, &file).await {
-            Ok(chunks) => parts.push(masked(chunks, secrets)),
+            Ok(chunks) => parts.push(masked(chunks, "stdout", secrets)),
             Err(UnreadableFile::Fault(fault)) => return Err(fault.into()),
             Err(why) if has_titles => parts.push(text(why.sentence(&file) + "\n")),
             Err(why) => return Ok((StatusCode::GONE, why.sentence(&file)).into_response()),
@@ -97,7 +95,7 @@ async fn of_tests(request: &PageRequest, build: &Invocation, label: &str) -> Vec
         attempts.retain(|(_, attempt)| attempt.status.is_failure());
     }
     let Some((test, _)) = attempts.first() else { return Vec::new() };
-    let secrets = test_detail::secrets(request, build, test).await;
+    let secrets = masking::of_test(request, build, test).await;
     let log = |(test, attempt): (&Test, &TestAttempt)| {
         let title = test_list::attempt_name(test, attempt);
         Some(Log { title, file: attempt.log()?.clone(), secrets: secrets.clone() })
@@ -138,6 +136,15 @@ async fn of_actions(request: &PageRequest, build: &Invocation, label: &str) -> R
             }));
         }
     }
+    for log in logs.iter_mut().take(MAX_LOGS) {
+        if let Some(copy) = masking::console_copy(request, build, &log.file).await? {
+            log.file = copy;
+        }
+    }
+    // The console has one copy of both streams.
+    logs.dedup_by(|one, other| {
+        one.file.contents.is_some() && one.file.contents == other.file.contents
+    });
     Ok(logs)
 }
 
@@ -173,46 +180,6 @@ async fn open(request: &PageRequest, file: &File) -> Result<Chunks, UnreadableFi
     Ok(stream::once(read).try_flatten().boxed())
 }
 
-fn masked(chunks: Chunks, secrets: Secrets) -> Chunks {
-    let next =
-        async |(mut chunks, mut piece, secrets): (stream::Fuse<Chunks>, Vec<u8>, Secrets)| {
-            while piece.len() < PIECE_BYTES
-                && let Some(chunk) = chunks.try_next().await?
-            {
-                piece.extend_from_slice(&chunk);
-            }
-            if piece.is_empty() {
-                return Ok(None);
-            }
-            let line_end =
-                piece.iter().rposition(|byte| *byte == b'\n').filter(|_| !chunks.is_done());
-            let rest = piece.split_off(line_end.map_or(piece.len(), |end| end + 1));
-            let rules = secrets.clone();
-            let output = blocking(move || rules.output(&piece)).await;
-            let failure = |error: Error| std::io::Error::other(error.detail);
-            let output =
-                output.map_err(|error| bbb_store::Error::unavailable("masking", failure(error)))?;
-            Ok(Some((Bytes::from(output), (chunks, rest, secrets))))
-        };
-    stream::try_unfold((chunks.fuse(), Vec::new(), secrets), next).boxed()
-}
-
 fn text(text: String) -> Chunks {
     stream::iter([Ok(Bytes::from(text))]).boxed()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn masks_a_secret_that_lies_across_pieces_and_loses_nothing() {
-        let start = "a line\n".repeat(PIECE_BYTES / 7);
-        let log = format!("{start}API_TOKEN=made-up-4242\n{start}no line break");
-        let chunks = Vec::from_iter(log.as_bytes().chunks(16).map(Bytes::copy_from_slice).map(Ok));
-        let pieces: Vec<_> =
-            masked(stream::iter(chunks).boxed(), Secrets::default()).try_collect().await.unwrap();
-        assert!(pieces.len() > 1);
-        assert!(pieces.concat() == log.replace("made-up-4242", "<redacted>").as_bytes());
-    }
 }

@@ -3,7 +3,6 @@
 
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
 use bbb_html::{Column, Table, copy_button, empty, format, section_with, status_icon};
-use bbb_rows::Timestamp;
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -20,7 +19,6 @@ use crate::headline::{self, Headline};
 use crate::listings::first_non_empty;
 use crate::memo::blocking;
 use crate::request::{PageRequest, PageResult};
-use crate::secrets::Secrets;
 use crate::{test_case, urls};
 
 const MAX_REPORT_BYTES: u64 = 16 << 20;
@@ -28,11 +26,6 @@ const LOG_LINES: usize = 60;
 const PAGE_ROWS: usize = 20;
 /// The lines from each end of a trace.
 const TRACE_LINES: usize = 20;
-/// How many of the target's action rows are searched for the test's action.
-const MAX_SEARCHED_ROWS: usize = 8;
-/// That search includes rows up to this long after the build's end, because the clocks of client
-/// and node may differ.
-const CLOCK_MARGIN_MS: i64 = 5000;
 
 #[derive(Serialize)]
 struct TestDetailView<'a> {
@@ -69,7 +62,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
         let attempts = format::plural(test.attempts.len() as u64, "attempt");
         return Err(Error::not_found("No such attempt", format!("This test has {attempts}.")));
     }
-    let secrets = secrets(&request, &build, test).await;
+    let secrets = super::masking::of_test(&request, &build, test).await;
     let read_log = async {
         let failed = attempt?.status == TestStatus::Failed;
         Some(
@@ -126,23 +119,6 @@ fn requested_test<'a>(request: &PageRequest, build: &'a Invocation) -> Result<&'
             )
         },
     )
-}
-
-/// What to mask in the test's output, including the secret variables of its action. The action is
-/// looked for in the target's rows, because all those of the build would take much longer to read.
-pub(super) async fn secrets(request: &PageRequest, build: &Invocation, test: &Test) -> Secrets {
-    let end_ms = build.summary.end_ms().saturating_add(CLOCK_MARGIN_MS);
-    let before = Timestamp(end_ms.saturating_mul(1000));
-    let rows =
-        request.site.index.target_actions(&test.label, Some(before), MAX_SEARCHED_ROWS).await;
-    let test_rows = rows.iter().flatten().filter(|row| row.mnemonic == "TestRunner");
-    // Prefer this build's row.
-    let best_row = test_rows.min_by_key(|row| row.invocation != build.id());
-    let secrets = Secrets::of(&request.site);
-    match best_row.map(|row| (request.stores(&row.instance), bbb_action_diff::action_digest(row))) {
-        Some((Ok(stores), Some(action))) => secrets.with_action_secrets(&*stores.cas, action).await,
-        _ => secrets,
-    }
 }
 
 fn heading(

@@ -8,7 +8,6 @@ use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::error::Error;
 use crate::listings::{file_name, first_non_empty};
 use crate::request::{PageRequest, PageResult};
-use crate::secrets::Secrets;
 use crate::{raw, urls};
 
 const PAGE_BYTES: u64 = 128 << 10;
@@ -27,8 +26,9 @@ struct FileView<'a> {
 }
 
 pub(super) async fn download(request: PageRequest) -> PageResult {
-    let AddressedBlob { stores, digest, .. } = AddressedBlob::of(&request)?;
-    raw::blob(&stores, &digest, request.url.get("name").unwrap_or(request.param("hash"))).await
+    let address = AddressedBlob::of(&request)?;
+    let name = request.url.get("name").unwrap_or(request.param("hash"));
+    raw::blob(&address.stores, &address.digest, name, address.secrets(&request).await?).await
 }
 
 pub(super) async fn page(request: PageRequest) -> PageResult {
@@ -44,12 +44,15 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         bytes.truncate(page_end(&bytes));
     }
     let name = request.url.get("name").unwrap_or_default();
-    let text = (!bytes.contains(&0)).then(|| Secrets::of(&request.site).output(&bytes));
+    let secrets = address.secrets(&request).await?;
+    let text = (!bytes.contains(&0)).then(|| secrets.output(&bytes));
+    let keep = |url: Url, name| url.with(name, request.url.get(name).unwrap_or_default());
+    let raw_url = urls::raw(&address.instance, &address.digest, name);
     let file = FileView {
         name,
         digest: digest_text(&address.digest),
         size_bytes,
-        raw_url: urls::raw(&address.instance, &address.digest, name),
+        raw_url: ["action", "test", "build", "at"].into_iter().fold(raw_url, keep),
         offset,
         text,
         next: has_more.then_some(offset + bytes.len() as u64),

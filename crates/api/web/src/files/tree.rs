@@ -55,11 +55,14 @@ struct ListedEntry {
 struct DirectorySource<'a> {
     address: &'a AddressedBlob,
     tree_message: Option<(Digest, Tree)>,
+    /// The action whose secrets are masked in the files, as `hash/size`. May be empty.
+    action: &'a str,
 }
 
 pub(super) async fn page(request: PageRequest) -> PageResult {
     let address = AddressedBlob::of(&request)?;
-    let listing = DirectoryListing::read(&request, &address, address.digest).await?;
+    let action = request.url.get("action").unwrap_or_default();
+    let listing = DirectoryListing::read(&request, &address, address.digest, action).await?;
     request.respond(&listing, |listing| {
         let path = request.url.get("name").unwrap_or_default();
         Page::new(Nav::Builds, first_non_empty([file_name(path), "Directory"]))
@@ -74,8 +77,9 @@ impl DirectoryListing {
         request: &PageRequest,
         address: &AddressedBlob,
         root: Digest,
+        action: &str,
     ) -> Result<Self> {
-        let source = DirectorySource::open(address, request.url.get("packed")).await?;
+        let source = DirectorySource::open(address, request.url.get("packed"), action).await?;
         let offset: usize = request.parsed("offset")?.unwrap_or(0);
         let parent = request.url.get("name").unwrap_or_default();
         let top = source.list(root).await?;
@@ -167,9 +171,13 @@ impl ListedEntry {
 }
 
 impl<'a> DirectorySource<'a> {
-    async fn open(address: &'a AddressedBlob, tree_message: Option<&str>) -> Result<Self> {
+    async fn open(
+        address: &'a AddressedBlob,
+        tree_message: Option<&str>,
+        action: &'a str,
+    ) -> Result<Self> {
         let Some(tree_message) = tree_message else {
-            return Ok(Self { address, tree_message: None });
+            return Ok(Self { address, tree_message: None, action });
         };
         let function = address.digest.function();
         let digest =
@@ -179,7 +187,7 @@ impl<'a> DirectorySource<'a> {
         let bytes = address.stores.cas.get_bytes(digest, MAX_MESSAGE_BYTES).await?;
         let decoded = blocking(move || Tree::decode(function, &bytes)).await?;
         let tree = decoded.map_err(bbb_action_diff::Error::from)?;
-        Ok(Self { address, tree_message: Some((digest, tree)) })
+        Ok(Self { address, tree_message: Some((digest, tree)), action })
     }
 
     async fn list(&self, digest: Digest) -> Result<Vec<TreeEntry>, bbb_action_diff::Error> {
@@ -193,7 +201,7 @@ impl<'a> DirectorySource<'a> {
 
     fn entry(&self, parent: &str, TreeEntry { name, node }: TreeEntry) -> ListedEntry {
         let path = if parent.is_empty() { name } else { format!("{parent}/{name}") };
-        let mut url = urls::entry(&self.address.instance, &node, &path);
+        let mut url = urls::entry(&self.address.instance, &node, &path, self.action);
         if let (Some((tree_message, _)), TreeNode::Directory { .. }) = (&self.tree_message, &node) {
             url = url.map(|url| url.with("packed", digest_text(tree_message)));
         }

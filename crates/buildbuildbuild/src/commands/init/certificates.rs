@@ -1,6 +1,7 @@
 //! The private CA of `init`, and the one certificate that all nodes show to clients.
 //!
-//! A renewal keeps both keys. So clients need nothing new, and nodes need one file.
+//! A renewal keeps both keys. So clients need nothing new, and nodes need one file. That file
+//! ends with the certificate of the CA, which the page `/tokens` puts into invitations.
 
 use std::{
     collections::BTreeSet,
@@ -32,7 +33,7 @@ const DAY: Duration = Duration::from_hours(24);
 const CA_DAYS: u32 = 30 * 365;
 /// macOS refuses a server's certificate for more than 825 days.
 const CERTIFICATE_DAYS: u32 = 2 * 365;
-const AUTHORITY_PREFIX: &str = "buildbuildbuild CA ";
+pub(crate) const AUTHORITY_PREFIX: &str = "buildbuildbuild CA ";
 
 /// What `deploy` does about the certificate.
 pub(crate) enum Renewal {
@@ -64,10 +65,12 @@ pub(super) fn parse_names(typed: &[String], is_renewal: bool) -> anyhow::Result<
 /// The names and texts of the files of a new CA, and of a certificate for `names`.
 pub(super) fn create(names: BTreeSet<String>) -> anyhow::Result<[(&'static str, String); 4]> {
     let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
+    let ca = pem("CERTIFICATE", authority(&ca_key)?.self_signed(&ca_key)?.der());
+    let chain = issue(names, &key, &ca_key)? + &ca;
     Ok([
-        (CA, pem("CERTIFICATE", authority(&ca_key)?.self_signed(&ca_key)?.der())),
+        (CA, ca),
         (CA_KEY, pem("PRIVATE KEY", ca_key.serialized_der())),
-        (CERTIFICATE, issue(names, &key, &ca_key)?),
+        (CERTIFICATE, chain),
         (KEY, pem("PRIVATE KEY", key.serialized_der())),
     ])
 }
@@ -151,15 +154,15 @@ fn validity(names: &BTreeSet<String>) -> String {
 fn reissue(dir: &Path, names: BTreeSet<String>) -> anyhow::Result<String> {
     let read_key = |name| anyhow::Ok(KeyPair::try_from(&read::<PrivateKeyDer<'_>>(dir, name)?)?);
     let (ca_key, key) = (read_key(CA_KEY)?, read_key(KEY)?);
-    let ca: CertificateDer<'_> = read(dir, CA)?;
-    let (_, ca) = parse_x509_certificate(&ca)?;
+    let root: CertificateDer<'_> = read(dir, CA)?;
+    let (_, ca) = parse_x509_certificate(&root)?;
     anyhow::ensure!(
         ca.public_key().subject_public_key.as_ref() == ca_key.public_key_raw()
             && ca.subject().to_string().ends_with(&authority_name(&ca_key)),
         "{CA} and {CA_KEY} in {} are not a CA that init has made",
         dir.display()
     );
-    issue(names, &key, &ca_key)
+    Ok(issue(names, &key, &ca_key)? + &pem("CERTIFICATE", &root))
 }
 
 /// Each CA has its own name, so that a client can trust several clusters.
