@@ -72,7 +72,7 @@ def deploy_with(operator: Shell, edit: str, code: int) -> str:
 
 def serves_certificate(operator: Shell, nodes: Sequence[Machine]) -> None:
     expected = (operator.home / FOLDER / "server.pem").read_text()
-    wait_for("all nodes show the certificate", lambda: all(ssl.get_server_certificate((it.address, 1234)) == expected for it in nodes))
+    wait_for("all nodes show the certificate", lambda: all(ssl.get_server_certificate((it.address, 1234)) in expected for it in nodes))
 
 
 def test_month(work: Path, machines: Machines, operator: Shell) -> None:

@@ -97,13 +97,14 @@ await check("an administrator makes and revokes a token on a page, and other nod
   await page.getByRole("link", { name: "Tokens" }).click();
   await page.getByLabel("Name, for which").fill("metrics/scraper");
   await page.keyboard.press("Enter");
-  const token = await page.getByText(/bbb_[0-9a-f]{64}/).textContent();
+  const token = await page.getByText(/^bbb_[0-9a-f]{64}$/).textContent();
   await inspect(page, "new-token");
   assert.equal(await statusWith(token), 200);
   await page.getByRole("link", { name: "All tokens" }).click();
   await page.waitForURL(`${PAGES}/tokens`);
   await inspect(page, "tokens");
   await page.getByRole("row", { name: "metrics/scraper" }).getByRole("button").click();
+  await page.getByRole("button", { name: "Revoke the token" }).click();
   await until(async () => (await statusWith(token)) === 401);
 
   await page.goto(`${PAGES}/i/0b000000-0000-4000-8000-000000000000`);

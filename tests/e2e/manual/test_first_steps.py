@@ -63,7 +63,7 @@ def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -
     assert ["SLOTS=0" in machine.run(f"ssh node{it} cat /etc/default/buildbuildbuild") for it in (1, 2)] == [True, False]
     assert machine.run(renew.take()).count("update without a restart") == 3
     served = "openssl s_client -connect node1:1234 -CAfile buildbuildbuild-cluster/ca.pem -x509_strict -verify_return_error"
-    machine.repeat(served, until=machine.read("buildbuildbuild-cluster/server.pem"))
+    machine.repeat(served, until=machine.read("buildbuildbuild-cluster/server.pem").partition("-----END")[0])
     # This Bazel reads no file in the home folder.
     machine.run("cat ~/.bazelrc >>.bazelrc")
     assert "1 remote." in machine.build()

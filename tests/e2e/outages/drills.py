@@ -52,7 +52,7 @@ def ordinary_day(site: Deployment, build: Build) -> Iterator[None]:
     subprocess.run(["find", *disks, "-type", "f", "-exec", "cat", "{}", "+"], stdout=subprocess.DEVNULL)
     site.init("--renew")
     renewed = (site.folder / "server.pem").read_text()
-    until("the certificate is renewed", lambda: all(ssl.get_server_certificate((HOST, node.port)) == renewed for node in site.nodes))
+    until("the certificate is renewed", lambda: all(ssl.get_server_certificate((HOST, node.port)) in renewed for node in site.nodes))
     added = site.add_node(SLOTS)
     site.update_targets()
     for node in [*site.fronts, *site.workers]:

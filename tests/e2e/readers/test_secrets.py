@@ -1,0 +1,64 @@
+"""No page or download that a page links to shows a password."""
+
+import html
+import re
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
+from uuid import uuid4
+from xml.etree import ElementTree
+
+from .builds import MARK, Workspace
+from .site import Headers, Site
+
+# The links that only sort, filter or choose a line, of which there are very many.
+SAME_CONTENT = re.compile(r"[?&](sort|line|days|period|from|status|outcome|reason|cause|mnemonic|worker|user|tool)=|^/assets/")
+
+
+def crawl(site: Site, headers: Headers, starts: list[str]) -> dict[str, str]:
+    found: dict[str, str] = {}
+    pending = set(starts)
+    while pending:
+        path = pending.pop()
+        answer = site.ask(path, headers, node=site.nodes[1])
+        assert answer.status < 500, (path, answer)
+        found[path] = answer.text
+        links = {html.unescape(link) for link in re.findall(r'href="(/[^"#]*)', answer.text)}
+        pending |= {link for link in links if not SAME_CONTENT.search(link)} - found.keys()
+    return found
+
+
+def with_text(pages: dict[str, str], text: str) -> list[str]:
+    return [path for path, content in pages.items() if text in html.unescape(content)]
+
+
+def test_a_developer_and_a_guest_find_no_password(site: Site, workspace: Workspace, failed: str) -> None:
+    tables = [f"/data.json?q={quote('SELECT * FROM ' + table['name'])}" for table in site.json("/data/tables.json")["tables"]]
+    logs = [f"/i/{failed}/log/target?label=//:{name}" for name in ("tells", "fails", "fails_here")]
+    starts = [f"/i/{failed}", f"/i/{failed}.md", "/t?label=//:tells", "/tests/flaky", *logs, *tables]
+    of_developer = crawl(site, site.sign_in(site.token("dev/reader")), starts)
+    of_guest = crawl(site, site.guest(site.share(failed)), [f"/i/{failed}"])
+    for pages in (of_developer, of_guest):
+        assert not with_text(pages, MARK)
+        for printed in ("cannot connect with", "refused", "dumped", "remote saw", "local saw", "flaked with", "kept"):
+            assert any(re.search(r"/files/\w+/raw", path) for path in with_text(pages, f"{printed} <redacted>")), printed
+    for start, printed in [("/raw/", "remote saw"), ("/blob/", "cannot connect with"), ("/blob/", "kept"), ("/raw/", "flaked with")]:
+        assert any(path.startswith(start) for path in with_text(of_developer, f"{printed} <redacted>")), (start, printed)
+
+    [report] = {of_guest[path] for path in with_text(of_guest, "refused <redacted>") if "/raw" in path}
+    assert [it.get("message") for it in ElementTree.fromstring(report).iter("failure")] == ["refused <redacted>"]
+    assert with_text(of_guest, "kept <redacted> token=abc123456")
+    assert (workspace.folder / "bazel-bin/kept.txt").read_text() == f"kept {MARK}-2 token=abc123456\n"
+    assert f"with {MARK}&1" in (workspace.folder / "bazel-testlogs/tells/test.log").read_text()
+
+
+def test_a_log_is_not_shown_before_its_secrets_are_known(site: Site, workspace: Workspace) -> None:
+    build, seen = str(uuid4()), set()
+    paths = [f"/i/{build}", f"/i/{build}/test?label=//:tells", f"/i/{build}/log/target?label=//:tells"]
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(workspace.build, "test", "//:tells", f"--test_env=DB_PASSWORD=other-{MARK}", code=3, build=build)
+        while not running.done():
+            for path in paths:
+                text = html.unescape(site.ask(path, site.nodes[0].headers).text)
+                seen |= set(re.findall(r"cannot connect with (<\w+>|\S+)", text))
+    running.result()
+    assert seen == {"<redacted>"}
