@@ -107,6 +107,8 @@ def test_cookies_and_links_of_the_last_release(work: Path) -> None:
 
         old.binary = BINARY
         site.restart(old)
+        # Bazel's server crashes if it repeats an unchanged command with the same id.
+        workspace.bazel.close()
         workspace.build("test", "//:tells", code=3, build=build)
         workspace.bazel.close()
         assert all(statuses(site, "/tokens", session) == [401, 401] for session in sessions)
