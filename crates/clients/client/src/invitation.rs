@@ -25,6 +25,13 @@ pub struct Invitation {
 }
 
 impl Invitation {
+    /// An invitation to `server`, which is written as for Bazel. `None` if that is no address.
+    pub fn new(token: &str, server: &str, ca: Option<CertificateDer<'static>>) -> Option<Self> {
+        let server = Address::of_bazel_flag(server)?;
+        let authorities = Vec::from_iter(ca.filter(|_| server.is_tls));
+        Some(Self { token: token.to_owned(), server, authorities })
+    }
+
     /// Whether `text` begins like an invitation, but is none.
     pub(crate) fn is_cut_off(text: &str) -> bool {
         text.contains("bbb_") && text.parse::<Self>().is_err()

@@ -1,6 +1,7 @@
 //! The private CA of `init`, and the one certificate that all nodes show to clients.
 //!
-//! A renewal keeps both keys. So clients need nothing new, and nodes need one file.
+//! A renewal keeps both keys. So clients need nothing new, and nodes need one file. That file
+//! ends with the certificate of the CA, which the page `/tokens` puts into invitations.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +17,7 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
-use x509_parser::{extensions::GeneralName, parse_x509_certificate};
+use x509_parser::{certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate};
 
 use super::replace_private;
 use crate::flags::read_text;
@@ -32,7 +33,7 @@ const DAY: Duration = Duration::from_hours(24);
 const CA_DAYS: u32 = 30 * 365;
 /// macOS refuses a server's certificate for more than 825 days.
 const CERTIFICATE_DAYS: u32 = 2 * 365;
-const AUTHORITY_PREFIX: &str = "buildbuildbuild CA ";
+pub(crate) const AUTHORITY_PREFIX: &str = "buildbuildbuild CA ";
 
 /// What `deploy` does about the certificate.
 pub(crate) enum Renewal {
@@ -64,10 +65,12 @@ pub(super) fn parse_names(typed: &[String], is_renewal: bool) -> anyhow::Result<
 /// The names and texts of the files of a new CA, and of a certificate for `names`.
 pub(super) fn create(names: BTreeSet<String>) -> anyhow::Result<[(&'static str, String); 4]> {
     let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
+    let ca = pem("CERTIFICATE", authority(&ca_key)?.self_signed(&ca_key)?.der());
+    let chain = issue(names, &key, &ca_key)? + &ca;
     Ok([
-        (CA, pem("CERTIFICATE", authority(&ca_key)?.self_signed(&ca_key)?.der())),
+        (CA, ca),
         (CA_KEY, pem("PRIVATE KEY", ca_key.serialized_der())),
-        (CERTIFICATE, issue(names, &key, &ca_key)?),
+        (CERTIFICATE, chain),
         (KEY, pem("PRIVATE KEY", key.serialized_der())),
     ])
 }
@@ -133,7 +136,8 @@ fn issuer_of(pem: &str) -> Option<String> {
     Some(parse_x509_certificate(&certificate).ok()?.1.issuer().to_string())
 }
 
-/// Issues a new certificate if the one in `dir` lacks one of `hosts`, or is past half of its life.
+/// Issues a new certificate if the one in `dir` lacks one of `hosts` or its CA, or is past half of
+/// its life.
 pub(crate) fn renewal(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Renewal> {
     let certificate = read(dir, CERTIFICATE)?;
     let mut names = names_in(&certificate)?;
@@ -142,7 +146,9 @@ pub(crate) fn renewal(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Renewal>
     names.extend(hosts.into_iter().flat_map(|host| parse_names(&[host], false)).flatten());
     let left = parse_x509_certificate(&certificate)?.1.validity().time_to_expiration();
     let is_old = left.is_none_or(|left| left.whole_days() < i64::from(CERTIFICATE_DAYS / 2));
-    if names.len() == count && !is_old {
+    let chain = read_text(dir.join(CERTIFICATE)).unwrap_or_default();
+    let lacks_ca = CertificateDer::pem_slice_iter(chain.as_bytes()).count() < 2 && has_key(dir);
+    if names.len() == count && !is_old && !lacks_ca {
         return Ok(Renewal::NotDue);
     }
     if !has_key(dir) {
@@ -178,7 +184,16 @@ fn reissue(dir: &Path, names: BTreeSet<String>) -> anyhow::Result<String> {
         "{CA_KEY} in {} is not the key of the CA that init has made {CERTIFICATE} with",
         dir.display()
     );
-    issue(names, &read_key(dir, KEY)?, &read_key(dir, CA_KEY)?)
+    let ca_key = read_key(dir, CA_KEY)?;
+    // While the CA changes, the file has two.
+    let is_own = |ca: &CertificateDer<'_>| {
+        let key = |it: X509Certificate<'_>| it.public_key().subject_public_key.data.to_vec();
+        parse_x509_certificate(ca).is_ok_and(|(_, it)| key(it) == ca_key.public_key_raw())
+    };
+    let all = read_text(dir.join(CA)).unwrap_or_default();
+    let ca = CertificateDer::pem_slice_iter(all.as_bytes()).flatten().find(is_own);
+    let ca = ca.with_context(|| format!("{CA} in {} lacks the CA of {CA_KEY}", dir.display()))?;
+    Ok(issue(names, &read_key(dir, KEY)?, &ca_key)? + &pem("CERTIFICATE", &ca))
 }
 
 fn read_key(dir: &Path, name: &str) -> anyhow::Result<KeyPair> {
