@@ -83,7 +83,7 @@ async def test_report_never_passes_after_a_failure_of_ours_or_an_interrupt(node:
         call.process.send_signal(signal.SIGINT)
         assert (await call.end()).code == 130
     assert await verdict(checkout) == "Cancelled"
-    assert [it["status"] for it in await ended_calls(node, 3)] == ["passed", "passed", "cancelled"]
+    assert [it["status"] for it in await ended_calls(node, 3)] == ["passed", "failed", "cancelled"]
 
 
 @pytest.mark.tools("bazel")

@@ -47,7 +47,8 @@ def with_text(pages: dict[str, str], text: str) -> list[str]:
 
 
 async def has_rows(node: Node, build: str) -> bool:
-    return bool(json.loads(await page(node, f"/i/{build}.json"))["build"]["actions"]["executed"])
+    query = f"SELECT 1 FROM actions WHERE invocation = '{build}'"
+    return bool(json.loads(await page(node, f"/data.json?q={quote(query)}"))["answer"]["rows"])
 
 
 async def test_nothing_leads_another_identity_to_the_files_or_the_output(cluster: Cluster, policy: Path, work: Path) -> None:
@@ -71,8 +72,8 @@ async def test_nothing_leads_another_identity_to_the_files_or_the_output(cluster
         for operation in own:
             with pytest.raises(grpc.aio.AioRpcError, match="NOT_FOUND"):
                 await stub.GetOperation(operations.GetOperationRequest(name=operation.name), metadata=[("x-build-key", "bbb_bob")])
-        [running] = json.loads(await page(node, "/index.json"))["actions"]
-        pages = await pages_about(node, [failed, running["invocation"]], "bbb_bob")
+        [running] = json.loads(await page(node, "/index.json"))["calls"]
+        pages = await pages_about(node, [failed, running["id"]], "bbb_bob")
     actions = [reapi.ExecuteOperationMetadata.FromString(it.metadata.value).action_digest.hash for it in own]
     output = hashlib.sha256(NOTES.encode()).hexdigest()
     for private in [NOTES, output, "logstreams/", *actions, *(it.name[-20:] for it in own)]:

@@ -21,6 +21,7 @@ use bbb_reapi::{
 use bbb_scheduler::{
     Dispatch, OperationFilter, OperationId, OperationState, Page, StageKind, Watch,
 };
+use bbb_tracker::Tracker;
 use prost::Message as _;
 use tokio::time;
 use tonic::{Request, Response, Status};
@@ -51,16 +52,23 @@ const MAX_PAGE_BYTES: usize = 2 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(300);
 
 /// The `Operations` service for clients. tonic frames its messages.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Operations {
     gate: Gate,
     dispatch: Arc<dyn Dispatch>,
+    tracker: Tracker,
 }
 
 impl Operations {
     /// Serves the operations of `dispatch` to callers that pass `gate`.
     pub fn new(gate: Gate, dispatch: Arc<dyn Dispatch>) -> Self {
-        Self { gate, dispatch }
+        Self { gate, dispatch, tracker: Tracker::default() }
+    }
+
+    /// Records the calls of `run` that fail after their commands.
+    #[must_use]
+    pub fn with_tracker(self, tracker: Tracker) -> Self {
+        Self { tracker, ..self }
     }
 
     /// Converts into a tonic server.
@@ -72,20 +80,17 @@ impl Operations {
         find(&self.gate, &*self.dispatch, caller, needed, name).await
     }
 
-    /// The id of the operation `name`, if `caller` may end it: it must be an administrator, or have
-    /// created the operation rather than joined it.
-    async fn find_own(&self, caller: &Caller, name: &str) -> Result<OperationId, Status> {
+    /// The operation `name`, if `caller` may end it: it must be an administrator, or have created
+    /// the operation rather than joined it.
+    async fn find_own(&self, caller: &Caller, name: &str) -> Result<Arc<OperationState>, Status> {
         let state = self.find(caller, END_OPERATIONS, name).await?.current();
         let instance = &state.key.instance;
-        let scope = state.key.restrictions.scope.as_deref().unwrap_or_default();
-        let is_own =
-            state.description.identity == caller.name() && scope == caller.scope_name(instance);
-        if !is_own {
+        if !is_owner(caller, &state) {
             self.gate.authorize(caller, instance, Rights::ADMIN).map_err(|error| {
                 status::permission_denied(format!("the operation is another client's; {error}"))
             })?;
         }
-        Ok(state.id)
+        Ok(state)
     }
 
     async fn list(
@@ -148,6 +153,11 @@ impl Operations {
     }
 }
 
+fn is_owner(caller: &Caller, state: &OperationState) -> bool {
+    let scope = state.key.restrictions.scope.as_deref().unwrap_or_default();
+    state.description.identity == caller.name() && scope == caller.scope_name(&state.key.instance)
+}
+
 #[tonic::async_trait]
 impl operations_server::Operations for Operations {
     /// `name` is `{instance}/operations`, or the instance alone. `filter` is empty, `stage=QUEUED`,
@@ -175,7 +185,7 @@ impl operations_server::Operations for Operations {
         request: Request<DeleteOperationRequest>,
     ) -> Result<Response<Empty>, Status> {
         let caller = caller::of(request.extensions());
-        let id = self.find_own(&caller, &request.get_ref().name).await?;
+        let id = self.find_own(&caller, &request.get_ref().name).await?.id;
         self.dispatch.forget(id).await.map_err(|error| error.into_status())?;
         Ok(Response::new(Empty {}))
     }
@@ -186,8 +196,11 @@ impl operations_server::Operations for Operations {
         request: Request<CancelOperationRequest>,
     ) -> Result<Response<Empty>, Status> {
         let caller = caller::of(request.extensions());
-        let id = self.find_own(&caller, &request.get_ref().name).await?;
-        self.dispatch.cancel(id).await.map_err(|error| error.into_status())?;
+        let state = self.find_own(&caller, &request.get_ref().name).await?;
+        self.dispatch.cancel(state.id).await.map_err(|error| error.into_status())?;
+        if is_owner(&caller, &state) {
+            self.tracker.cancelled_by_owner(&state);
+        }
         Ok(Response::new(Empty {}))
     }
 

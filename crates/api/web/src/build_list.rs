@@ -22,8 +22,9 @@ const PAGE_ROWS: usize = 50;
 const SUGGESTION_SECONDS: u64 = 10;
 const DAY_US: i64 = 86_400_000_000;
 
-const FIELDS: [(&str, &str); 5] = [
+const FIELDS: [(&str, &str); 6] = [
     ("user", "User"),
+    ("identity", "Identity"),
     ("branch", "Branch"),
     ("commit", "Commit"),
     ("target", "Target"),
@@ -61,11 +62,13 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
     let last_day = [day("day")?, day("to")?].into_iter().flatten().min();
     Ok(BuildFilter {
         user: text("user"),
+        identity: text("identity"),
         branch: text("branch"),
         commit: text("commit"),
         repo: text("repo"),
         target: url.get("target").map(full_label),
-        command: text("command"),
+        // The list prints the command of a call behind these words.
+        command: url.get("command").map(|it| it.trim().trim_start_matches("run -- ").to_owned()),
         pattern: text("pattern"),
         in_ci: url.get("role").map(is_ci).transpose()?,
         group: text("group"),
@@ -126,7 +129,7 @@ fn draw(request: &PageRequest, history: &BuildListView, values: &FilterValues) -
     }
     let nothing = empty(
         "No builds match",
-        "Users and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
+        "Users, identities and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
     );
     let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
     page.body(filters).body(builds_table(&history.builds).or(nothing)).body(paging(

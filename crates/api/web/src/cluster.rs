@@ -1,6 +1,7 @@
 //! The routes of the pages about the cluster's present state: the front page, the queue and the
 //! nodes.
 
+mod calls;
 mod external_workers;
 mod headlines;
 mod nodes;

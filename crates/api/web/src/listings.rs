@@ -10,7 +10,7 @@ mod statuses;
 use maud::{Markup, html};
 
 pub(crate) use actions::{action_row_url, actions_table};
-pub(crate) use builds::{BuildListEntry, builds_table};
+pub(crate) use builds::{BuildListEntry, builds_table, filter_link};
 pub(crate) use cells::{build_link, file_name, first_non_empty, quiet_link, time_ago};
 pub(crate) use rows::{AllColumns, RowPage};
 pub(crate) use statuses::{action_status, build_status, found_no_worker, miss_label};

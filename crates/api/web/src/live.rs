@@ -35,15 +35,26 @@ pub(crate) async fn search(
     tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
 }
 
-pub(crate) async fn find(site: &Site, address: &AddressedBlob) -> Option<LiveAction> {
+/// The request for an action that is in progress, preferably that of `build`.
+pub(crate) async fn find(
+    site: &Site,
+    address: &AddressedBlob,
+    build: Option<&str>,
+) -> Option<LiveAction> {
     let digest = digest_text(&address.digest);
-    let mut actions = list(site, MAX_SEARCHED_ACTIONS).await.into_iter();
-    actions.find(|action| action.action == digest && action.instance == address.instance)
+    let actions = list(site, MAX_SEARCHED_ACTIONS).await.into_iter();
+    let requests = actions.filter(|it| it.action == digest && it.instance == address.instance);
+    requests.min_by_key(|action| Some(&*action.invocation) != build)
 }
 
+/// The page of this very request, also after its end.
 pub(crate) fn url(action: &LiveAction) -> Option<Url> {
+    if action.is_call {
+        return Some(urls::build(&action.invocation));
+    }
     let digest = bbb_action_diff::parse_digest(&action.digest_function, &action.action)?;
-    Some(urls::action(&action.instance, &digest).with("build", &action.invocation))
+    let url = urls::action(&action.instance, &digest);
+    Some(url.with("build", &action.invocation).with("at", action.queued.0))
 }
 
 pub(crate) fn stage(action: &LiveAction) -> (Tone, &'static str) {
@@ -74,23 +85,27 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
     let columns = [
         Column::main("Action"),
         Column::prose("State"),
-        Column::text("Build").wide_only(),
-        Column::number("Age").wide_only(),
+        Column::text("Build"),
+        Column::number("Age"),
     ];
     let mut table = Table::new("Actions in progress", columns);
     for action in actions {
-        let (_, label) = stage(action);
         let title = title(action, |name| html! { a href=[url(action)] { (name) } });
-        let state = html! {
-            @if action.worker.is_empty() {
-                span.muted { (first_non_empty([&action.waiting, label])) }
-            } @else {
-                (label) " on " a.quiet.nowrap href=(urls::node(&action.worker)) { (action.worker) }
-                @if action.attempt > 1 { ", attempt " (action.attempt) }
-                @if !action.activity.is_empty() { span.muted { ": " (action.activity) } }
-            }
-        };
-        table.row(&[&title, &state, &build_link(&action.invocation), &age(action)]);
+        table.row(&[&title, &state(action), &build_link(&action.invocation), &age(action)]);
     }
     table
+}
+
+/// A table cell with the action's worker, or with what it waits for.
+pub(crate) fn state(action: &LiveAction) -> Markup {
+    let (_, label) = stage(action);
+    html! {
+        @if action.worker.is_empty() {
+            span.muted { (first_non_empty([&action.waiting, label])) }
+        } @else {
+            (label) " on " a.quiet.nowrap href=(urls::node(&action.worker)) { (action.worker) }
+            @if action.attempt > 1 { ", attempt " (action.attempt) }
+            @if !action.activity.is_empty() { span.muted { ": " (action.activity) } }
+        }
+    }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bbb_digest::{Digest, Function};
 use bbb_html::{Column, KeyValues, Nav, Page, Table, Url, empty, format, section};
-use bbb_row_index::{BuildFilter, LabelMatches};
+use bbb_row_index::{BuildFilter, LabelMatches, SHORT_DIGITS};
 use maud::html;
 use serde::Serialize;
 
@@ -26,10 +26,11 @@ const MAX_INSTANCES: usize = 8;
 pub(crate) const MIN_PREFIX_BYTES: usize = 4;
 
 /// The filters of the list of builds that a text is tried with, and the title of each match.
-const BUILD_FILTERS: [(&str, &str); 9] = [
+const BUILD_FILTERS: [(&str, &str); 10] = [
     ("id", "Builds with this id"),
     ("commit", "Builds of this commit"),
     ("user", "Builds by this user"),
+    ("identity", "Builds by this identity"),
     ("branch", "Builds of this branch"),
     ("repo", "Builds of this repository"),
     ("group", "Builds of this CI job"),
@@ -104,6 +105,9 @@ async fn exact_or_partial_matches(request: &PageRequest, text: &str) -> Result<V
         }
     }
     if matches.is_empty() {
+        matches.extend(action_with_short_hash(request, text).await?);
+    }
+    if matches.is_empty() {
         matches = partial_matches(request, text).await?;
     }
     Ok(matches)
@@ -146,6 +150,16 @@ async fn builds(request: &PageRequest, text: &str) -> Result<Vec<SearchMatch>> {
         }
     }
     Ok(matches)
+}
+
+async fn action_with_short_hash(request: &PageRequest, text: &str) -> Result<Option<SearchMatch>> {
+    match request.index().whole_action_hash(text).await? {
+        Some(hash) => recorded_action(request, &hash).await,
+        None if text.len() == SHORT_DIGITS && is_hex(text) => {
+            Ok(in_progress(request, &text.to_ascii_lowercase()).await)
+        }
+        None => Ok(None),
+    }
 }
 
 async fn recorded_action(request: &PageRequest, hash: &str) -> Result<Option<SearchMatch>> {
@@ -216,7 +230,7 @@ fn draw(request: &PageRequest, results: &SearchResults<'_>) -> Page {
     }
     let help = KeyValues::new()
         .row("A build", "Its id, the first characters of it, or a link to it")
-        .row("Builds", "A user, branch, commit, repository, command, or the URL of a CI job")
+        .row("Builds", "A user, identity, branch, commit, repository, command, or the URL of a CI job")
         .row("A target", html! { "Its label, such as " code { "//app:main" } ", or a part of it" })
         .row("An action", "Its hash or digest, or the name of its operation while it runs")
         .row("A file", html! { "Its digest as " code { "hash/size" } ", or a " code { "bytestream://" } " URI" });

@@ -82,7 +82,7 @@ pub trait ClusterStatusSource: Send + Sync {
     fn row_writer_problem(&self) -> Option<String>;
 }
 
-/// A problem of one or more nodes.
+/// A problem of the cluster, or of some of its nodes.
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// A stable name for programs.
@@ -95,7 +95,8 @@ pub struct Finding {
     pub title: String,
     /// The cause and the remedy.
     pub detail: String,
-    /// The names of the nodes that report it.
+    /// The nodes and external workers whose own health it concerns. None for a problem of the whole
+    /// cluster, whichever node has noticed it.
     pub nodes: Vec<String>,
 }
 

@@ -213,9 +213,9 @@ fn builds_table(rows: &[AllColumns<TargetRow>]) -> Table {
     let columns = [
         Column::text("Result"),
         Column::text("Build"),
-        Column::text("Configuration").wide_only(),
-        Column::number("Files").wide_only(),
-        Column::number("Size").wide_only(),
+        Column::text("Configuration"),
+        Column::number("Files"),
+        Column::number("Size"),
         Column::number("When"),
     ];
     let mut table = Table::new("Builds", columns);
@@ -241,9 +241,9 @@ fn tests_table(rows: &[AllColumns<TestRow>]) -> Table {
     let columns = [
         Column::main("Result"),
         Column::text("Build"),
-        Column::text("Branch").wide_only(),
-        Column::text("Log").wide_only(),
-        Column::number("Duration").wide_only(),
+        Column::text("Branch"),
+        Column::text("Log"),
+        Column::number("Duration"),
         Column::number("When"),
     ];
     let mut table = Table::new("Test runs", columns);

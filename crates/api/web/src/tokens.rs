@@ -61,8 +61,8 @@ async fn revoke(request: PageRequest) -> PageResult {
 fn table(tokens: &[ListedToken], now_ms: u64) -> Table {
     let columns = [
         Column::main("Identity"),
-        Column::text("Kind").wide_only(),
-        Column::text("Made").wide_only(),
+        Column::text("Kind"),
+        Column::text("Made"),
         Column::text("Expires"),
         Column::text("Revoke"),
     ];

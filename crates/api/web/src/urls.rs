@@ -38,13 +38,9 @@ pub(crate) fn queue(stage: &str) -> Url {
     Url::new("/queue").with("stage", stage)
 }
 
-/// An action. The parameter `build` selects its request in that build.
+/// An action. The parameters `build` and `at` select one of its requests.
 pub(crate) fn action(instance: &str, digest: &Digest) -> Url {
     digest_url("/a", instance, digest)
-}
-
-pub(crate) fn why(instance: &str, digest: &Digest) -> Url {
-    action(instance, digest).join("why")
 }
 
 /// A `Directory` message.

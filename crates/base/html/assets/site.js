@@ -79,6 +79,26 @@ function patch(shown, fresh) {
   before.slice(after.length).forEach((child) => child.remove());
 }
 
+// What tells a control from the others when rows come and go: its table, its row's link and its own.
+function focusKey(element) {
+  const [table, row] = [element.closest(".table"), element.closest("tr")];
+  const own = element.getAttribute("href") ?? element.getAttribute("name");
+  return JSON.stringify([element.tagName, table?.ariaLabel, row?.querySelector("a")?.getAttribute("href"), own]);
+}
+
+// `patch` works by position, so it may give the focused element another row's content, or remove it.
+// The focus follows its link, or else goes to the link's table.
+function keepingFocus(main, change) {
+  const focused = document.activeElement;
+  if (!main.contains(focused) || focused === main) return change();
+  const keys = [focused, focused.closest(".table")].filter(Boolean).map(focusKey);
+  change();
+  if (focused === document.activeElement && focusKey(focused) === keys[0]) return;
+  const controls = [...main.querySelectorAll("a, button, input, select, summary, [tabindex]")];
+  const [found] = keys.flatMap((key) => controls.filter((control) => focusKey(control) === key));
+  (found ?? main).focus({ preventScroll: true });
+}
+
 const followed = () => [...document.querySelectorAll("[data-follow]")];
 const isAtEnd = (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 8;
 const scrollToEnd = (box) => box.scrollTo(0, box.scrollHeight);
@@ -96,7 +116,7 @@ async function refresh(main) {
   if (assetsOf(page) > assetsOf(document)) location.reload();
   localizeTimes(page);
   const scrolledBack = followed().filter((box) => !isAtEnd(box));
-  patch(main, page.querySelector("main"));
+  keepingFocus(main, () => patch(main, page.querySelector("main")));
   followed().filter((box) => !scrolledBack.includes(box)).forEach(scrollToEnd);
   document.title = page.title;
   document.dispatchEvent(new Event("refreshed"));

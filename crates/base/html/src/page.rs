@@ -199,7 +199,7 @@ impl Page {
                 }
                 body {
                     (self.top_bar(layout))
-                    main #main data-live[self.live] {
+                    main #main tabindex="-1" data-live[self.live] {
                         div.stack { (layout.banners) }
                         (self.heading(layout))
                         div.stack { (self.headlines) }

@@ -38,6 +38,16 @@ impl Finding {
         self.kind.title.replace("{nodes}", &names)
     }
 
+    /// Those of `nodes` that have the problem themselves, and do not merely report one of the
+    /// cluster, its bucket or a client's token.
+    pub(crate) fn unhealthy_nodes(&self) -> Vec<String> {
+        let is_own = |name: &&String| {
+            self.kind.title.contains("{nodes}")
+                && (*self.kind != kinds::TOKEN_EXPIRING || bbb_scheduler::is_external(name))
+        };
+        self.nodes.iter().filter(is_own).cloned().collect()
+    }
+
     /// The cause as a sentence, if this node knows it.
     pub(crate) fn sentence(&self) -> Option<String> {
         let mut characters = self.cause.as_ref()?.chars();

@@ -179,7 +179,11 @@ impl ServiceDependencies<'_> {
                     .with_cache_state(Arc::clone(self.distrust) as _)
                     .into_server(),
             )
-            .with_service(Operations::new(gate.clone(), dispatch).into_server())
+            .with_service(
+                Operations::new(gate.clone(), dispatch)
+                    .with_tracker(self.tracker.clone())
+                    .into_server(),
+            )
             .with_build_events(self.build_events.ingest.clone())
             .with_assets(self.asset(gate))
     }

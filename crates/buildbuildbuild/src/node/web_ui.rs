@@ -172,7 +172,7 @@ impl ClusterStatusSource for ClusterState {
             title: finding.title(),
             detail: finding.sentence().map(|cause| cause + " ").unwrap_or_default()
                 + &finding.remedy,
-            nodes: finding.nodes,
+            nodes: finding.unhealthy_nodes(),
         });
         findings.collect()
     }

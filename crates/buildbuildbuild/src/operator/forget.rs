@@ -38,7 +38,17 @@ async fn handle(
     if headers.contains_key(ORIGIN) {
         return (StatusCode::FORBIDDEN, "browsers cannot delete recorded data\n".into());
     }
-    let query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
+    let mut query: Vec<_> = query.iter().map(|(kind, name)| (kind.as_str(), name.trim())).collect();
+    let whole_id = match query[..] {
+        [("build", typed)] => match data.whole_id(typed).await {
+            Err(bbb_row_index::Error::Query(why)) => return (StatusCode::BAD_REQUEST, why + "\n"),
+            found => found.ok().flatten(),
+        },
+        _ => None,
+    };
+    if let Some(id) = &whole_id {
+        query[0].1 = id;
+    }
     let outcome = match query[..] {
         [("build", id)] if !id.is_empty() => data.forget_build(id).await,
         [("user", name)] if !name.is_empty() => data.forget(ForgetSubject::user(name)).await,
@@ -82,6 +92,14 @@ struct RecordedData {
 }
 
 impl RecordedData {
+    /// The id that a short one stands for, unless a build has exactly that one.
+    async fn whole_id(&self, typed: &str) -> bbb_row_index::Result<Option<String>> {
+        if !matches!(self.events.get(typed).await, Ok(None)) {
+            return Ok(None);
+        }
+        self.index.whole_build_id(typed).await
+    }
+
     /// Deletes all builds with this invocation id. Events are also looked up directly, because a
     /// node with `--insight_keep=0` stores events but no rows.
     async fn forget_build(&self, id: &str) -> anyhow::Result<bool> {

@@ -13,9 +13,9 @@ use bbb_client::VERSION;
 use bbb_html::format::{self, count, micros, percent, plural};
 use bbb_membership::{ClusterView, Member};
 use bbb_port::HealthState;
-use bbb_row_index::{ActionTotals, Build, BuildFilter};
+use bbb_row_index::{ActionTotals, Build, LastHour};
 use bbb_rows::Timestamp;
-use bbb_scheduler::Snapshot;
+use bbb_scheduler::{Snapshot, WorkCounts};
 use bbb_tracker::LiveAction;
 use bbb_web::RunnerSummary;
 use serde_json::json;
@@ -26,9 +26,6 @@ use crate::health::Finding;
 
 /// How long the scheduler and the index may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-const HOUR_US: i64 = 3_600_000_000;
-/// The most builds of the last hour that are counted.
-const MAX_BUILDS: usize = 1000;
 /// The most lines of a list.
 const MAX_LISTED: usize = 5;
 const MAX_NAME_CHARS: usize = 60;
@@ -37,19 +34,17 @@ const MAX_NAME_CHARS: usize = 60;
 struct StatusData {
     state: HealthState,
     findings: Vec<Finding>,
-    /// The builds of the last hour; `None` while the index does not answer.
-    builds: Option<Vec<Build>>,
-    /// Some of the actions that are queued or running now.
+    /// `None` while the index does not answer.
+    last_hour: Option<LastHour>,
+    /// Some of the actions and calls that are queued or running now.
     live: Vec<LiveAction>,
     scheduler_snapshot: Result<Snapshot, String>,
 }
 
 impl StatusData {
     async fn of(node: &NodeState) -> Self {
-        let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
-        let filter = BuildFilter { since, ..BuildFilter::default() };
-        let (builds, live, scheduler_snapshot, ()) = tokio::join!(
-            timeout(QUERY_TIMEOUT, node.insight.index.builds(&filter, None, MAX_BUILDS)),
+        let (last_hour, live, scheduler_snapshot, ()) = tokio::join!(
+            timeout(QUERY_TIMEOUT, node.insight.index.last_hour()),
             timeout(QUERY_TIMEOUT, node.tracker.live(None, None, MAX_LISTED)),
             node.scheduler_snapshot(QUERY_TIMEOUT),
             node.health.refresh(),
@@ -57,7 +52,7 @@ impl StatusData {
         Self {
             state: node.health.state_and_cause().0,
             findings: node.health.findings(),
-            builds: builds.ok().and_then(Result::ok).map(|page| page.builds),
+            last_hour: last_hour.ok().and_then(Result::ok),
             live: live.unwrap_or_default(),
             scheduler_snapshot,
         }
@@ -66,26 +61,34 @@ impl StatusData {
 
 /// The status for programs. A part that is not known is null.
 pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
-    let StatusData { state, findings, builds, scheduler_snapshot, .. } =
+    let StatusData { state, findings, last_hour, scheduler_snapshot, .. } =
         StatusData::of(&node).await;
     let runners = scheduler_snapshot.as_ref().ok().map(RunnerSummary::all);
     let work = scheduler_snapshot.ok().map(|snapshot| {
-        json!({ "executing": snapshot.executing, "queued": snapshot.queued, "slots": slots(&snapshot) })
+        let work = snapshot.counts();
+        json!({
+            "executing": work.running(),
+            "queued": work.queued(),
+            "running_calls": work.running_calls,
+            "queued_calls": work.queued_calls,
+            "slots": work.slots,
+            "busy_slots": work.busy_slots,
+        })
     });
-    let last_hour = builds.as_deref().map(|builds| {
+    let last_hour = last_hour.as_ref().map(|builds| {
         let users = ranked_users(builds).map(|(name, UserUsage { exec_us, builds })| {
             json!({ "name": name, "builds": builds, "exec_us": exec_us })
         });
         json!({
-            "builds": builds.len(),
-            "cache_hits": sum(builds, |totals| totals.hits),
-            "cache_misses": sum(builds, ActionTotals::misses),
-            "saved_us": sum(builds, |totals| totals.saved_us),
-            "executed": sum(builds, |totals| totals.executed),
-            "queue_us": sum(builds, |totals| totals.queue_us),
-            "fetch_us": sum(builds, |totals| totals.fetch_us),
-            "exec_us": sum(builds, |totals| totals.exec_us),
-            "upload_us": sum(builds, |totals| totals.upload_us),
+            "builds": builds.builds(),
+            "cache_hits": builds.sum(|totals| totals.hits),
+            "cache_misses": builds.sum(ActionTotals::misses),
+            "saved_us": builds.sum(|totals| totals.saved_us),
+            "executed": builds.sum(|totals| totals.executed),
+            "queue_us": builds.sum(|totals| totals.queue_us),
+            "fetch_us": builds.sum(|totals| totals.fetch_us),
+            "exec_us": builds.sum(|totals| totals.exec_us),
+            "upload_us": builds.sum(|totals| totals.upload_us),
             "users": Vec::from_iter(users),
         })
     });
@@ -103,27 +106,19 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
 }
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
-    let StatusData { state, findings, builds, live, scheduler_snapshot } =
+    let StatusData { state, findings, last_hour, live, scheduler_snapshot } =
         StatusData::of(&node).await;
-    let history = |answer: fn(&[Build]) -> Vec<String>| match builds.as_deref() {
+    let history = |answer: fn(&LastHour) -> Vec<String>| match &last_hour {
         None => vec!["not known: the index of builds does not answer".to_owned()],
-        Some([]) => vec!["no builds are recorded in the last hour".to_owned()],
+        Some(hour) if hour.listed.is_empty() => {
+            vec!["no builds are recorded in the last hour".to_owned()]
+        }
         Some(builds) => answer(builds),
     };
     let runners = scheduler_snapshot.as_ref().map(RunnerSummary::all).unwrap_or_default();
-    let mut work = vec![scheduler_snapshot.map_or_else(
-        |error| error,
-        |snapshot| {
-            format!(
-                "{} on workers with {}, {} queued",
-                plural(snapshot.executing as u64, "action"),
-                plural(slots(&snapshot), "slot"),
-                snapshot.queued
-            )
-        },
-    )];
-    let known = builds.as_deref().unwrap_or_default();
-    work.extend(live.iter().map(|action| live_action(action, known)));
+    let mut work = vec![scheduler_snapshot.map_or_else(|error| error, |it| work_line(it.counts()))];
+    let known = Vec::from_iter(last_hour.iter().flat_map(|it| &it.listed).map(|(build, _)| build));
+    work.extend(live.iter().map(|action| live_action(action, &known)));
     let mut speed = history(phases);
     let latency = node.bucket.as_ref().and_then(|bucket| bucket.recent_attempts().latency);
     speed.extend(latency.map(|time| {
@@ -150,8 +145,18 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
     text
 }
 
-fn slots(snapshot: &Snapshot) -> u64 {
-    snapshot.workers.iter().map(|worker| u64::from(worker.offer.slots)).sum()
+fn work_line(work: WorkCounts) -> String {
+    let actions = plural(work.running_actions, "action");
+    let slots = plural(work.slots, "slot");
+    let mut line = format!("{actions} on workers with {slots}, {} queued", work.queued_actions);
+    if work.running_calls + work.queued_calls > 0 {
+        line += &format!(
+            "; {} running, {} queued",
+            plural(work.running_calls, "call"),
+            work.queued_calls
+        );
+    }
+    line
 }
 
 fn health(node: &NodeState, state: HealthState, findings: &[Finding]) -> Vec<String> {
@@ -211,7 +216,7 @@ fn versions(view: &ClusterView) -> Vec<String> {
     counts.into_iter().map(line).collect()
 }
 
-fn live_action(action: &LiveAction, builds: &[Build]) -> String {
+fn live_action(action: &LiveAction, builds: &[&Build]) -> String {
     let name =
         [&action.target, &action.output, &action.action].into_iter().find(|name| !name.is_empty());
     let name = format::clip(name.map_or("", |name| name), MAX_NAME_CHARS);
@@ -223,12 +228,16 @@ fn live_action(action: &LiveAction, builds: &[Build]) -> String {
     let build = builds.iter().find(|build| build.row.invocation == action.invocation);
     let user = build.map(|build| format!(" of {}", user(build))).unwrap_or_default();
     let age = micros(Timestamp::now().micros_since(action.queued));
-    format!("{age:>8}  {name}, {location}, for build {}{user}", format::short(&action.invocation))
+    let id = format::short(&action.invocation);
+    if action.is_call {
+        return format!("{age:>8}  the call {id}{user}, {location}");
+    }
+    format!("{age:>8}  {name}, {location}, for build {id}{user}")
 }
 
 fn runner_lines(runners: &[RunnerSummary]) -> Vec<String> {
-    let line = |RunnerSummary { worker, identity, repository, invocation, .. }: &RunnerSummary,
-                state| {
+    let line = |runner @ RunnerSummary { worker, identity, repository, invocation, .. }: &RunnerSummary| {
+        let state = if runner.busy { "busy" } else { "idle" };
         let owner = if identity.is_empty() { String::new() } else { format!(" of {identity}") };
         let build = if invocation.is_empty() {
             String::new()
@@ -237,30 +246,24 @@ fn runner_lines(runners: &[RunnerSummary]) -> Vec<String> {
         };
         format!("{}{owner}, {state} on {worker}{build}", format::clip(repository, MAX_NAME_CHARS))
     };
-    let listed = runners.iter().take(MAX_LISTED);
-    let mut lines =
-        Vec::from_iter(listed.map(|it| line(it, if it.busy { "busy" } else { "idle" })));
+    let mut lines = Vec::from_iter(runners.iter().take(MAX_LISTED).map(line));
     lines.extend((runners.len() > MAX_LISTED).then(|| "the page /nodes lists more".to_owned()));
     lines
 }
 
-fn phases(builds: &[Build]) -> Vec<String> {
+fn phases(builds: &LastHour) -> Vec<String> {
     // The sums of the phases include the time of cancelled actions.
-    let actions = sum(builds, |totals| totals.executed + totals.cancelled);
+    let actions = builds.sum(|totals| totals.executed + totals.cancelled);
     if actions == 0 {
         return vec!["no action was executed in the last hour".to_owned()];
     }
     let phases = [
-        ("queue", sum(builds, |it| it.queue_us), "more slots would help"),
-        (
-            "fetch",
-            sum(builds, |it| it.fetch_us),
-            "look at the bucket, the network and --cache_size",
-        ),
-        ("run", sum(builds, |it| it.exec_us), "the commands themselves take the time"),
+        ("queue", builds.sum(|it| it.queue_us), "more slots would help"),
+        ("fetch", builds.sum(|it| it.fetch_us), "look at the bucket, the network and --cache_size"),
+        ("run", builds.sum(|it| it.exec_us), "the commands themselves take the time"),
         (
             "upload",
-            sum(builds, |it| it.upload_us),
+            builds.sum(|it| it.upload_us),
             "look at the bucket and the network, and use --write_back if you do not",
         ),
     ];
@@ -283,29 +286,29 @@ struct UserUsage {
 }
 
 /// The users whose commands ran longest, each with that time and the number of builds.
-fn ranked_users(builds: &[Build]) -> impl Iterator<Item = (String, UserUsage)> {
+fn ranked_users(builds: &LastHour) -> impl Iterator<Item = (String, UserUsage)> {
     let mut by_user: HashMap<String, UserUsage> = HashMap::new();
-    for build in builds {
+    for (build, counts) in &builds.listed {
         let UserUsage { exec_us, builds } = by_user.entry(user(build)).or_default();
         *exec_us += build.totals.exec_us;
-        *builds += 1;
+        *builds += u64::from(*counts);
     }
     let mut ranked: Vec<_> = by_user.into_iter().collect();
     ranked.sort_by_key(|(name, usage)| (Reverse(*usage), name.clone()));
     ranked.into_iter().take(MAX_LISTED)
 }
 
-fn users(builds: &[Build]) -> Vec<String> {
+fn users(builds: &LastHour) -> Vec<String> {
     let lines = ranked_users(builds).map(|(name, UserUsage { exec_us, builds })| {
         format!("{name}: {}, commands ran for {}", plural(builds, "build"), micros(exec_us))
     });
     lines.collect()
 }
 
-fn cache(builds: &[Build]) -> Vec<String> {
-    let hits = sum(builds, |totals| totals.hits);
-    let all = hits + sum(builds, ActionTotals::misses);
-    let saved = micros(sum(builds, |totals| totals.saved_us));
+fn cache(builds: &LastHour) -> Vec<String> {
+    let hits = builds.sum(|totals| totals.hits);
+    let all = hits + builds.sum(ActionTotals::misses);
+    let saved = micros(builds.sum(|totals| totals.saved_us));
     vec![format!(
         "{} of {} in the last hour were cached ({}), which saved {saved}",
         count(hits),
@@ -322,8 +325,4 @@ fn user(build: &Build) -> String {
         (user, _) => user.to_owned(),
     };
     format::clip(&name, MAX_NAME_CHARS)
-}
-
-fn sum(builds: &[Build], value: fn(&ActionTotals) -> u64) -> u64 {
-    builds.iter().map(|build| value(&build.totals)).sum()
 }

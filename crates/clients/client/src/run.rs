@@ -48,7 +48,7 @@ use prost::Message as _;
 pub use self::listing::any_git_listing;
 use self::{
     bazel::BazelSetup,
-    call::{Call, Ended},
+    call::{Call, Ended, Exited},
     digests::KnownDigests,
     git::Checkout,
     job::Job,
@@ -182,9 +182,12 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
         Ended::NotStarted(why) => anyhow::bail!(why),
         Ended::Interrupted(signal) => Ok(128 + signal),
         Ended::TimedOut => args.explain_timeout(),
-        Ended::Exited(result, message) => {
-            let sent = tree.files_at(&checkout.working_directory(), &args.output)?;
-            args.finish(&cas, &result, &message, (sent, earlier_outputs)).await
+        Ended::Exited(exited) => {
+            let finish = async {
+                let sent = tree.files_at(&checkout.working_directory(), &args.output)?;
+                args.finish(&cas, &exited, (sent, earlier_outputs)).await
+            };
+            call::or_report_failure(&cas.connection, &exited.operation, finish.await).await
         }
     }
 }
@@ -307,8 +310,7 @@ impl Args {
     async fn finish(
         &self,
         cas: &RemoteCas,
-        result: &reapi::ActionResult,
-        message: &str,
+        Exited { result, message, .. }: &Exited,
         before: (SentFiles, EarlierFiles),
     ) -> anyhow::Result<i32> {
         let NotFetched { missing, edited } = outputs::fetch(cas, result, &self.output, before)

@@ -449,6 +449,7 @@ impl Read<proto::PoolState> for QueueState {
             slots: message.slots,
             wanted_slots: message.wanted_slots,
             is_asleep: message.is_asleep,
+            is_for_calls: message.is_for_calls,
         })
     }
 }

@@ -21,6 +21,7 @@ impl From<Vec<RunnerState>> for proto::Runners {
             image: runner.image,
             is_busy: runner.is_busy,
             memory_bytes: runner.memory_bytes,
+            disk_bytes: runner.disk_bytes,
             called_ms: runner.called_ms,
             invocation: runner.invocation,
         };
@@ -45,6 +46,7 @@ impl From<proto::Runners> for Vec<RunnerState> {
             image: cut(runner.image),
             is_busy: runner.is_busy,
             memory_bytes: runner.memory_bytes,
+            disk_bytes: runner.disk_bytes,
             called_ms: runner.called_ms,
             invocation: cut(runner.invocation),
         };

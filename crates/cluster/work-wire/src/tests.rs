@@ -29,6 +29,7 @@ fn runner() -> RunnerState {
         image: "docker://rust".into(),
         is_busy: true,
         memory_bytes: 2,
+        disk_bytes: 6,
         called_ms: 3,
         invocation: "build".into(),
     }
@@ -279,6 +280,7 @@ fn answers_round_trip() {
             slots: 7,
             wanted_slots: 9,
             is_asleep: true,
+            is_for_calls: true,
         }],
         granted: 8,
         retries: bbb_scheduler::Retries::default(),

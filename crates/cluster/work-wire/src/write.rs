@@ -451,6 +451,7 @@ impl From<QueueState> for proto::PoolState {
             slots: queue.slots,
             wanted_slots: queue.wanted_slots,
             is_asleep: queue.is_asleep,
+            is_for_calls: queue.is_for_calls,
         }
     }
 }

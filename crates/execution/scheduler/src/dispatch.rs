@@ -145,6 +145,53 @@ pub struct Snapshot {
     pub retries: Retries,
 }
 
+/// The counts that the web UI, `status` and the metrics show.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WorkCounts {
+    /// The slots of all workers.
+    pub slots: u64,
+    /// Those in which an action runs.
+    pub busy_slots: u64,
+    /// The actions that workers have, also those that wait there for a slot.
+    pub running_actions: u64,
+    /// The actions that no worker has.
+    pub queued_actions: u64,
+    /// The calls of `run` that workers have. They take no slot.
+    pub running_calls: u64,
+    /// The calls that wait for a place, or for the runner of their job.
+    pub queued_calls: u64,
+}
+
+impl Snapshot {
+    /// Counts actions and calls apart.
+    pub fn counts(&self) -> WorkCounts {
+        let of_actions = || self.queues.iter().filter(|queue| !queue.is_for_calls);
+        let running_actions: usize = of_actions().map(|queue| queue.executing).sum();
+        let queued_actions: usize = of_actions().map(|queue| queue.queued).sum();
+        WorkCounts {
+            slots: self.workers.iter().map(|worker| u64::from(worker.offer.slots)).sum(),
+            busy_slots: self.workers.iter().map(|worker| u64::from(worker.busy)).sum(),
+            running_actions: running_actions as u64,
+            queued_actions: queued_actions as u64,
+            running_calls: self.executing.saturating_sub(running_actions) as u64,
+            // A call that waits for the runner of its job is in no queue.
+            queued_calls: self.queued.saturating_sub(queued_actions) as u64,
+        }
+    }
+}
+
+impl WorkCounts {
+    /// The running actions and calls.
+    pub fn running(&self) -> u64 {
+        self.running_actions + self.running_calls
+    }
+
+    /// The queued actions and calls.
+    pub fn queued(&self) -> u64 {
+        self.queued_actions + self.queued_calls
+    }
+}
+
 /// Counts failed attempts by their cause, since a scheduler began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retries {
@@ -161,6 +208,8 @@ pub struct QueueState {
     pub requirement: Platform,
     /// The resources that each operation needs in addition to a slot.
     pub demand: Demand,
+    /// Whether the operations are calls of `run`.
+    pub is_for_calls: bool,
     /// The number of queued operations.
     pub queued: usize,
     /// The number of operations assigned to workers.

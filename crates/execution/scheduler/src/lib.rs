@@ -36,7 +36,7 @@ pub use connection::{HEARTBEAT_EVERY, LOST_AFTER_BEATS, SchedulerEnd, WorkerConn
 pub use description::{ActionKind, Description};
 pub use dispatch::{
     Dispatch, DispatchError, Listing, OperationFilter, Page, QueueState, Retries, Snapshot,
-    StageKind, WorkerState,
+    StageKind, WorkCounts, WorkerState,
 };
 pub use driver::Scheduler;
 pub use estimate::{Estimate, EstimateBasis, Measurement};

@@ -69,9 +69,11 @@ pub struct RunnerState {
     pub is_busy: bool,
     /// The memory of its processes.
     pub memory_bytes: u64,
+    /// The size of its folder after a call; 0 until that is measured.
+    pub disk_bytes: u64,
     /// When its latest call began, in Unix milliseconds.
     pub called_ms: u64,
-    /// The latest build of that call; empty if it has started none.
+    /// The latest build that this call has started, or else the call itself.
     pub invocation: String,
 }
 

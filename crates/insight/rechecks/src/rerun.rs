@@ -113,7 +113,8 @@ async fn free_slots(dispatch: &dyn Dispatch) -> Option<i64> {
     let snapshot = dispatch.snapshot().await.ok()?;
     let workers = snapshot.workers.iter().filter(|worker| !worker.draining);
     let slots: i64 = workers.map(|worker| i64::from(worker.offer.slots)).sum();
-    let free = if snapshot.queued > 0 { -1 } else { slots - snapshot.executing as i64 };
+    let work = snapshot.counts();
+    let free = if work.queued_actions > 0 { -1 } else { slots - work.running_actions as i64 };
     (slots > 0).then_some(free)
 }
 

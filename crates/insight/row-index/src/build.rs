@@ -10,7 +10,8 @@ pub(crate) mod retries;
 
 use bbb_row_archive::Day;
 use bbb_rows::{
-    ActionRow, BuildStatus, Cell, InvocationAttemptId, InvocationRow, Outcome, Reuse, Value,
+    ActionRow, BuildStatus, CALL_TOOL, Cell, InvocationAttemptId, InvocationRow, Outcome, Reuse,
+    Value,
 };
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
@@ -49,14 +50,15 @@ pub struct Build {
     /// The last row from its build events, or one made from its action rows.
     pub row: InvocationRow,
     /// Whether no build events are known. The status is then `Failed` if an action failed,
-    /// otherwise `Unknown`.
+    /// otherwise `Unknown`, or `Passed` for a call.
     pub synthesised: bool,
     /// The sums of its action rows. If other attempts have the same invocation id, the counts that
     /// the client reported.
     pub totals: ActionTotals,
 }
 
-/// The sums of action rows. Each time is the sum of the column with its name.
+/// The sums of action rows. Each time is the sum of the column with its name. The row of a call
+/// counts only in `failed`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ActionTotals {
     /// Rows with the outcome `hit`.
@@ -108,6 +110,10 @@ impl ActionTotals {
     }
 
     pub(crate) fn of(row: &ActionRow) -> Self {
+        let failed = (row.failed() && !row.cancelled()).into();
+        if row.is_call() {
+            return Self { failed, ..Self::default() };
+        }
         let is = |outcome| u64::from(row.outcome == outcome && !row.cancelled());
         Self {
             hits: is(Outcome::Hit),
@@ -115,7 +121,7 @@ impl ActionTotals {
             executed: is(Outcome::Executed),
             merged: is(Outcome::Merged),
             uploaded: is(Outcome::Uploaded),
-            failed: (row.failed() && !row.cancelled()).into(),
+            failed,
             queue_us: row.queue_us,
             fetch_us: row.fetch_us,
             exec_us: row.exec_us,
@@ -155,8 +161,15 @@ impl ActionTotals {
 }
 
 impl Build {
-    /// Fills the columns of a synthesised row that follow from the totals.
+    /// Fills the columns that follow from the totals.
     fn completed(mut self) -> Self {
+        // The events of a call end with its command, and `run` can fail after that.
+        if self.row.tool == CALL_TOOL
+            && self.row.status == BuildStatus::Passed
+            && self.totals.failed > 0
+        {
+            self.row.status = BuildStatus::Failed;
+        }
         let Self { row, synthesised: true, totals } = &mut self else { return self };
         row.wall_us = row.ts.micros_since(row.started);
         row.actions = totals.hits + totals.misses();

@@ -29,6 +29,8 @@ const MAX_BATCHES_READ: usize = 64;
 pub struct BuildFilter {
     /// The whole user name.
     pub user: Option<String>,
+    /// The whole verified identity, such as `token:ci/main`.
+    pub identity: Option<String>,
     /// The branch, with or without a prefix such as `refs/heads/`.
     pub branch: Option<String>,
     /// The start of the commit hash.
@@ -37,7 +39,7 @@ pub struct BuildFilter {
     pub repo: Option<String>,
     /// The label of a top-level target, or of the target of any action.
     pub target: Option<String>,
-    /// The command, such as `test`.
+    /// The command, such as `test`, or the first words of a call's command.
     pub command: Option<String>,
     /// All target patterns, separated by spaces.
     pub pattern: Option<String>,
@@ -49,7 +51,8 @@ pub struct BuildFilter {
     pub tool: Option<String>,
     /// Whether to leave out the calls of `run`.
     pub without_calls: bool,
-    /// The start of the invocation id. Of several attempts with one id, the latest matches.
+    /// The start of the invocation id, or of the random part of an id of Pants. Of several attempts
+    /// with one id, the latest matches.
     pub id_prefix: Option<String>,
     /// A part of the user, host, repository, branch, commit, command, pattern or tool.
     pub text: Option<String>,
@@ -210,16 +213,23 @@ impl WhereClause {
             non_blank(filter.repo.as_deref()).map(|text| spelling::repository(text).into_owned());
         for (value, sql) in [
             (&filter.user, "user_name = ? COLLATE NOCASE"),
+            (&filter.identity, "identity = ? COLLATE NOCASE"),
             (&branch, "branch = ? COLLATE NOCASE"),
             (&repo, "repo = ? COLLATE NOCASE"),
-            (&filter.command, "command = ? COLLATE NOCASE"),
+            (
+                &filter.command,
+                "command = ? COLLATE NOCASE OR tool = 'run'
+                    AND instr(lower(command || ' ' || pattern || ' '), lower(?) || ' ') = 1",
+            ),
             (&filter.pattern, "pattern = ? COLLATE NOCASE"),
             (&filter.tool, "tool = ? COLLATE NOCASE"),
             (&filter.group, "build_group = ? COLLATE NOCASE OR build_id = ? COLLATE NOCASE"),
             (&filter.commit, "instr(lower(commit_sha), lower(?)) = 1"),
             (
                 &filter.id_prefix,
-                "instr(lower(invocation), lower(?)) = 1 AND invocation NOT GLOB '*~[0-9]*'",
+                "(instr(lower(invocation), lower(?)) = 1
+                    OR invocation GLOB 'pants_run_*' AND instr(invocation, '_' || lower(?)))
+                    AND invocation NOT GLOB '*~[0-9]*'",
             ),
             (
                 &filter.text,

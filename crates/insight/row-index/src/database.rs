@@ -121,7 +121,7 @@ fn schema() -> String {
          CREATE INDEX builds_by_end ON builds (
              ts, invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role);
          CREATE INDEX builds_by_start ON builds (
-             started, invocation, user_name, branch, repo, command, tool, commit_sha, status);
+             started, invocation, user_name, branch, repo, command, tool, commit_sha, status, identity);
          CREATE INDEX builds_by_group ON builds (build_group COLLATE NOCASE);
          CREATE INDEX builds_by_build_id ON builds (build_id COLLATE NOCASE);
          {rollups}"

@@ -30,7 +30,7 @@ pub use arrivals::{Arrival, Arrivals};
 pub use causes::CauseUsage;
 pub use histogram::Histogram;
 pub use merge::{Max, Merge, Tally};
-pub use pools::{HOUR_US, PoolHour, PoolLoad, SLICE_MS};
+pub use pools::{CallLoad, HOUR_US, PoolHour, PoolLoad, SLICE_MS};
 pub use reuse::ReuseUsage;
 pub use series::Series;
 pub use storage::{Conflict, Conflicts, Evictions};
@@ -44,7 +44,7 @@ use series::Sums;
 use test_runs::TestRuns;
 
 /// Changes whenever the serialized form of a [`Rollup`] or the meaning of a sum does.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// The tables that [`Rollup::apply`] fills.
 pub const SCHEMA: &str = "
@@ -71,6 +71,8 @@ pub const WORKERS: Series<WorkerTimes> = Series::new("workers", 8);
 pub const POOLS: Series<PoolLoad> = Series::new("pools", 32);
 /// Executions by [pool and hour](Arrivals::name).
 pub const ARRIVALS: Series<Arrivals> = Series::new("arrivals", 1024);
+/// Calls of `run` by pool.
+pub const CALLS: Series<CallLoad> = Series::new("calls", 1);
 /// Test results by target.
 pub const TESTS: Series<TestTotals> = Series::new("tests", 64);
 /// Differing outputs by target.
@@ -86,6 +88,9 @@ pub const BUCKET_REQUESTS: Series<u64> = Series::new("bucket_requests", 1);
 pub const CLIENT_BYTES: Series<u64> = Series::new("client_bytes", 1);
 /// Bytes exchanged between nodes, by `other_zone`.
 pub const NODE_BYTES: Series<u64> = Series::new("node_bytes", 1);
+
+/// The name of all calls in [`TARGETS`] and [`MNEMONICS`].
+pub const CALLS_NAME: &str = "Calls of run";
 
 /// The column `instance` of the sums that describe the whole cluster.
 const NO_INSTANCE: &str = "";
@@ -108,6 +113,7 @@ pub struct Rollup {
     workers: Sums<WorkerTimes>,
     pools: Sums<PoolLoad>,
     arrivals: Sums<Arrivals>,
+    calls: Sums<CallLoad>,
     evictions: Sums<Evictions>,
     bucket_requests: Sums<u64>,
     node_bytes: Sums<u64>,
@@ -130,6 +136,7 @@ impl Rollup {
     /// Counts a row.
     pub fn add(&mut self, row: &AnyRow) {
         match row {
+            AnyRow::Action(row) if row.is_call() => self.add_call(row),
             AnyRow::Action(row) => self.add_action(row),
             AnyRow::Transfer(row) => self.add_transfer(row),
             AnyRow::Test(row) => {
@@ -174,6 +181,7 @@ impl Rollup {
         WORKERS.add(db, day, NO_INSTANCE, &self.workers)?;
         POOLS.add(db, day, NO_INSTANCE, &self.pools)?;
         ARRIVALS.add(db, day, NO_INSTANCE, &self.arrivals)?;
+        CALLS.add(db, day, NO_INSTANCE, &self.calls)?;
         EVICTIONS.add(db, day, NO_INSTANCE, &self.evictions)?;
         BUCKET_REQUESTS.add(db, day, NO_INSTANCE, &self.bucket_requests)?;
         NODE_BYTES.add(db, day, NO_INSTANCE, &self.node_bytes)?;
@@ -199,6 +207,18 @@ impl Rollup {
                 self.workers.add(&row.worker, &workers::times_of(row, usage.work_us()));
             }
         }
+    }
+
+    fn add_call(&mut self, row: &ActionRow) {
+        if row.outcome != Outcome::Executed {
+            return;
+        }
+        let usage = Usage::of_call(row);
+        let sums = self.instance_sums(&row.instance);
+        sums.targets.add(CALLS_NAME, &usage);
+        sums.mnemonics.add(CALLS_NAME, &usage);
+        sums.builds.update(&row.invocation, |build| build.usage.merge(&usage));
+        self.calls.update(&row.pool, |load| load.add(row));
     }
 
     fn add_transfer(&mut self, row: &TransferRow) {

@@ -24,8 +24,8 @@ const MAX_EXAMINED_LABELS: usize = 300_000;
 pub struct FilterValues(BTreeMap<&'static str, Vec<String>>);
 
 impl FilterValues {
-    /// The values of `user`, `branch`, `repo`, `command`, `tool`, `pattern` or `target`. Other
-    /// fields have none.
+    /// The values of `user`, `identity`, `branch`, `repo`, `command`, `tool`, `pattern` or
+    /// `target`. Other fields have none.
     pub fn of(&self, field: &str) -> &[String] {
         self.0.get(field).map_or(&[], Vec::as_slice)
     }
@@ -44,10 +44,11 @@ pub struct LabelMatches {
 impl RowIndex {
     /// The values to suggest in the filters of a list of builds.
     pub async fn filter_values(&self) -> Result<FilterValues> {
-        const FIELDS: [&str; 6] = ["user", "branch", "repo", "command", "tool", "pattern"];
+        const FIELDS: [&str; 7] =
+            ["user", "branch", "repo", "command", "tool", "pattern", "identity"];
         self.read(|db| {
             let mut select = db.prepare_cached(
-                "SELECT user_name, branch, repo, command, tool, pattern FROM builds ORDER BY started DESC LIMIT ?",
+                "SELECT user_name, branch, repo, command, tool, pattern, identity FROM builds ORDER BY started DESC LIMIT ?",
             )?;
             let mut rows = select.query([RECENT_BUILDS as i64])?;
             let mut counts = BTreeMap::<_, HashMap<String, usize>>::new();

@@ -4,6 +4,7 @@
 //! The clock is paused, so no timeout depends on the load of the machine.
 
 mod attempts;
+mod calls;
 mod compaction;
 mod faults;
 mod forgetting;
@@ -12,5 +13,6 @@ mod queries;
 mod restriction;
 mod rig;
 mod sealing;
+mod short_ids;
 mod sql;
 mod writer;

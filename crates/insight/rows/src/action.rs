@@ -13,7 +13,8 @@ pub const CANCELLED: u64 = 1;
 table! {
     /// One cache lookup, uploaded result or execution. An action that is looked up in vain and then
     /// runs has two rows: `miss`, and `executed`, `merged` or `uploaded`. A cache hit for a
-    /// command of a Bazel repository rule has no row.
+    /// command of a Bazel repository rule has no row. A call has the tool `run`, and a second row
+    /// without an outcome if `run` has failed after its command.
     ActionRow = "actions" {
         /// When the request ended. It began `total_us` earlier.
         ts,

@@ -47,6 +47,11 @@ pub fn with_short_hashes(text: &str) -> String {
 }
 
 impl ActionRow {
+    /// Whether the row is that of a call, which takes no slot and is no lookup in the cache.
+    pub fn is_call(&self) -> bool {
+        self.tool == CALL_TOOL
+    }
+
     /// Whether the row is that of a private action.
     pub fn is_private(&self) -> bool {
         is_stand_in(&self.action)
@@ -67,7 +72,7 @@ impl AnyRow {
     /// may be files of calls.
     pub fn hide_private_digests(&mut self) {
         match self {
-            Self::Action(row) if row.tool == CALL_TOOL => row.make_private(),
+            Self::Action(row) if row.is_call() => row.make_private(),
             Self::Eviction(row) => row.digest.truncate(short_hash(&row.digest).len()),
             _ => {}
         }

@@ -39,7 +39,7 @@ impl Default for ActionMetrics {
             clients: SeriesLimit::new(MAX_CLIENTS),
             by_outcome: counters(
                 "bbb_actions_total",
-                "Actions by how they ended. Cache hits and uploaded results have no pool.",
+                "Actions and calls by how they ended. Cache hits and uploaded results have no pool.",
                 &["pool", "outcome"],
             ),
             by_client: counters(
@@ -107,14 +107,17 @@ impl ActionMetrics {
         let client = self.clients.admit([&row.tool, &row.instance, certificate]);
         self.by_client.with_label_values(&client).inc();
         self.saved_us.fetch_add(row.saved_us, Relaxed);
-        let count = if row.outcome.ran() { &self.uncached } else { &self.hits };
-        count.fetch_add(1, Relaxed);
         if row.outcome == Outcome::Executed
             && row.status == FAILED_PRECONDITION
             && row.attempts == 0
         {
             self.refusals.fetch_add(1, Relaxed);
         }
+        if row.is_call() {
+            return;
+        }
+        let count = if row.outcome.ran() { &self.uncached } else { &self.hits };
+        count.fetch_add(1, Relaxed);
         if row.outcome == Outcome::Executed && row.exit_code.is_some() {
             self.observe_phases(pool, row);
         }

@@ -217,7 +217,9 @@ impl ActionRows {
             row.make_private();
         }
         self.telemetry.report(&row, client);
-        self.mark_active(&row.invocation);
+        if !row.is_call() {
+            self.mark_active(&row.invocation);
+        }
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
         // A client that names neither itself nor a target seldom uploads the action with its

@@ -13,6 +13,7 @@ mod comparison;
 mod discarded_run;
 mod execution;
 mod history;
+mod late_failure;
 mod live;
 mod observer;
 mod queue_cause;
@@ -29,8 +30,8 @@ pub use bbb_rows::NotReused;
 pub use execution::{AdmittedAction, PendingExecution, TrackedExecution};
 pub use history::conflict_row;
 pub use live::{
-    LiveAction, LiveActions, LiveStage, PRIVATE_SOURCE, describe, is_private, log_names, pools,
-    search_live, search_unstarted,
+    LiveAction, LiveActions, LiveStage, PRIVATE_SOURCE, describe, is_call, is_private, log_names,
+    pools, search_live, search_unstarted,
 };
 pub use observer::CacheObserver;
 pub use request::{ActionRequest, digest_text};

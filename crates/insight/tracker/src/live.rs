@@ -17,6 +17,8 @@ const MAX_POOL_BYTES: usize = 128;
 /// The `source` in the description of a private action. No path has this byte, and schedulers of
 /// all releases pass the field on.
 pub const PRIVATE_SOURCE: &str = "\0private";
+/// The same for a call of `run`.
+const CALL_SOURCE: &str = "\0private call";
 const PAGE_SIZE: usize = 1000;
 /// The most pages of each stage that are searched.
 const MAX_PAGES: usize = 20;
@@ -59,6 +61,12 @@ pub struct LiveAction {
     /// Whether it is queued and no worker matches it.
     #[serde(skip)]
     pub has_no_worker: bool,
+    /// Whether it is a call of `run`, whose id is `invocation`.
+    #[serde(skip)]
+    pub is_call: bool,
+    /// The verified identity that has submitted it; empty without a policy.
+    #[serde(skip)]
+    pub identity: String,
     /// The name of the worker that has it; empty while it is queued.
     pub worker: String,
     /// The number of the attempt, from 1; 0 while it is queued.
@@ -96,7 +104,13 @@ pub struct LiveActions {
 /// The labels by which the scheduler and the web UI show an action.
 pub fn describe(request: &ActionRequest, action: &Action, command: &Command) -> Description {
     let metadata = &request.metadata;
-    let source = if request.is_private { Some(PRIVATE_SOURCE) } else { command.source_file() };
+    let source = if request.is_call() {
+        Some(CALL_SOURCE)
+    } else if request.is_private {
+        Some(PRIVATE_SOURCE)
+    } else {
+        command.source_file()
+    };
     Description {
         identity: request.identity.clone(),
         target: metadata.target.clone(),
@@ -111,7 +125,12 @@ pub fn describe(request: &ActionRequest, action: &Action, command: &Command) -> 
 
 /// Whether the operation is a call of `run`, or an action of a command that has secrets.
 pub fn is_private(state: &OperationState) -> bool {
-    state.description.source == PRIVATE_SOURCE
+    state.description.source.starts_with(PRIVATE_SOURCE)
+}
+
+/// Whether the operation is a call of `run`.
+pub fn is_call(state: &OperationState) -> bool {
+    state.description.source == CALL_SOURCE
 }
 
 /// The pools that platform properties name, without the default pool.
@@ -189,7 +208,7 @@ pub(crate) async fn search(
 }
 
 fn live_action(state: &OperationState) -> LiveAction {
-    let Description { target, mnemonic, output, pool, source, .. } =
+    let Description { target, mnemonic, output, pool, source, identity } =
         Description::clone(&state.description);
     let mut live = LiveAction {
         operation: state.id.to_string(),
@@ -202,6 +221,8 @@ fn live_action(state: &OperationState) -> LiveAction {
         output,
         pool,
         source,
+        identity,
+        is_call: is_call(state),
         queued: state.queued_at.into(),
         ..LiveAction::default()
     };
@@ -214,6 +235,9 @@ fn live_action(state: &OperationState) -> LiveAction {
         Stage::Queued(QueuePosition { slots: 0, .. }) => {
             live.has_no_worker = true;
             live.waiting = "No worker matches its pool and properties".into();
+        }
+        Stage::Queued(_) if live.is_call => {
+            live.waiting = "Waits for a place at a worker".into();
         }
         Stage::Queued(QueuePosition { ahead: 0, .. }) => {
             live.waiting = "Next for a free slot".into();

@@ -4,7 +4,7 @@
 use bbb_action_diff::buck2_target;
 use bbb_digest::Digest;
 use bbb_reapi::{Command, RequestMetadata};
-use bbb_rows::{ActionRow, Outcome, Timestamp};
+use bbb_rows::{ActionRow, CALL_TOOL, Outcome, Timestamp};
 use bbb_scheduler::ActionKey;
 use bbb_telemetry::Client;
 
@@ -50,7 +50,12 @@ impl ActionRequest {
         if id.is_empty() || id.ends_with("-auto") {
             *id = new_id();
         }
+        CALL_TOOL.clone_into(&mut self.metadata.tool);
         Self { is_private: true, ..self }
+    }
+
+    pub(crate) fn is_call(&self) -> bool {
+        self.is_private && self.metadata.tool == CALL_TOOL
     }
 
     /// Whether no row and no list may lead to the action's command, inputs and output.

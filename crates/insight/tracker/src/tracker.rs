@@ -15,6 +15,7 @@ use bbb_telemetry::{Client, Telemetry};
 use crate::action_rows::{ActionRows, PendingUpload};
 use crate::anonymous::{AnonymousInvocations, host_of_recc};
 use crate::execution::{AdmittedAction, Executions, PendingExecution};
+use crate::late_failure;
 use crate::live::{self, LiveAction};
 use crate::observer::CacheObserver;
 use crate::request::ActionRequest;
@@ -153,6 +154,16 @@ impl Tracker {
         admitted: AdmittedAction<'_>,
     ) -> Option<PendingExecution> {
         Some(self.recording.as_ref()?.executions.admit(request, admitted))
+    }
+
+    /// Takes note that a client has cancelled its own operation. If that is a call whose command
+    /// has already passed, `run` has failed afterwards, and so has the call's build.
+    pub fn cancelled_by_owner(&self, state: &OperationState) {
+        if let Some(recording) = &self.recording
+            && let Some(row) = late_failure::row(state)
+        {
+            recording.rows.recorder.record(row);
+        }
     }
 
     /// The invocations for which an action has run since the last call.

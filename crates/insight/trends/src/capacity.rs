@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use bbb_row_index::rollup::{
-    ARRIVALS, Arrivals, HOUR_US, Histogram, Merge, POOLS, PoolHour, PoolLoad, SLICE_MS,
+    ARRIVALS, Arrivals, CALLS, CallLoad, HOUR_US, Histogram, Merge, POOLS, PoolHour, PoolLoad,
+    SLICE_MS,
 };
 use rusqlite::{Connection, Result};
 use serde::Serialize;
@@ -61,6 +62,8 @@ pub struct Report {
     pub wait_us: AcceptableWait,
     /// The pools that had actions, the busiest first.
     pub pools: Vec<Pool>,
+    /// The pools that had calls of `run`, the busiest first. No other figure counts those.
+    pub calls: Vec<PoolCalls>,
     /// The pool that the following lists describe.
     pub pool: Option<String>,
     /// For each of the 24 hours in UTC, that hour of all days together.
@@ -99,6 +102,21 @@ pub struct Pool {
     /// Queue times and slots over the whole period.
     #[serde(flatten)]
     pub load: Load,
+}
+
+/// The calls of `run` in one pool.
+#[derive(Debug, Serialize)]
+pub struct PoolCalls {
+    /// Empty for the default pool.
+    pub name: String,
+    /// The calls that have ended.
+    pub calls: u64,
+    /// Their median wait for a place at a worker.
+    pub queue_p50_us: u64,
+    /// The 95th percentile of that wait.
+    pub queue_p95_us: u64,
+    /// The run time of their commands.
+    pub run_us: u64,
 }
 
 /// One hour of one pool.
@@ -142,10 +160,25 @@ pub fn report(
         period,
         wait_us: wait,
         pools: demands.iter().map(|demand| demand.pool(wait)).collect(),
+        calls: calls(db, period)?,
         pool: chosen.map(|demand| demand.name.clone()),
         hours_of_day: (0..24).map(hour_of_day).collect(),
         hours: busy.map(hour).collect(),
     })
+}
+
+fn calls(db: &Connection, period: Period) -> Result<Vec<PoolCalls>> {
+    let mut top = TopN::new(MAX_ROWS);
+    CALLS.by_name(db, period.range(), |name, CallLoad { queue_ms, run_us }| {
+        top.offer((run_us, queue_ms.count()), &name, || PoolCalls {
+            name: name.clone(),
+            calls: queue_ms.count(),
+            queue_p50_us: queue_ms.percentile(50) * 1000,
+            queue_p95_us: queue_ms.percentile(95) * 1000,
+            run_us,
+        });
+    })?;
+    Ok(top.into_vec())
 }
 
 /// The `count` busiest pools.

@@ -153,6 +153,7 @@ impl ClusterTotals {
         let usage = rollup::MNEMONICS.total(db, days.clone())?;
         let mut used = Resources {
             slot_us: usage.slot_us,
+            call_us: usage.call_us,
             written_bytes: usage.written_bytes,
             downloaded_bytes: rollup::CLIENT_BYTES.get(db, days.clone(), "read")?,
             ..Resources::default()
@@ -171,6 +172,7 @@ impl ClusterTotals {
         let requests = |usage: &Usage| usage.hits + usage.failed_lookups + usage.ran;
         Resources {
             slot_us: part.slot_us,
+            call_us: part.call_us,
             downloaded_bytes: scaled(used.downloaded_bytes, part.output_bytes, usage.output_bytes),
             written_bytes: part.written_bytes,
             bucket_reads: scaled(used.bucket_reads, requests(part), requests(usage)),
@@ -203,6 +205,7 @@ fn by_build(
     let rest = |of: fn(Resources) -> u64| of(cluster.used).saturating_sub(of(resources(&named)));
     let unnamed = Resources {
         slot_us: rest(|it| it.slot_us),
+        call_us: rest(|it| it.call_us),
         downloaded_bytes: rest(|it| it.downloaded_bytes),
         written_bytes: rest(|it| it.written_bytes),
         bucket_reads: rest(|it| it.bucket_reads),
@@ -221,10 +224,11 @@ fn supply_us(db: &Connection, period: Period) -> Result<u64> {
     period.range().map(of_day).sum()
 }
 
-/// The days from the first one with actions to the end of `period`.
+/// The days from the first one with actions or calls to the end of `period`.
 pub(crate) fn recorded_days(db: &Connection, period: Period) -> Result<u64> {
     for day in period.range() {
-        if rollup::MNEMONICS.total(db, day..day + 1)?.actions() > 0 {
+        let usage = rollup::MNEMONICS.total(db, day..day + 1)?;
+        if usage.actions() > 0 || usage.call_us > 0 {
             return Ok(period.range().end.abs_diff(day));
         }
     }

@@ -18,6 +18,8 @@ const NAMES: &str = "slot_hour, gib_out, gib_written, 1k_reads, 1k_writes or cur
 pub struct Resources {
     /// The time for which actions held a slot.
     pub slot_us: u64,
+    /// The time for which the commands of calls ran. They hold no slot, so it has no price.
+    pub call_us: u64,
     /// What clients downloaded.
     pub downloaded_bytes: u64,
     /// The outputs that actions produced.

@@ -247,7 +247,7 @@ impl SavingsRanking<'_> {
         let idle_us = capacity::idle_slot_time_us(db, period)?;
         if idle_us >= HOUR_US {
             self.offer("idle_slots", "", slot_time(idle_us), || {
-                let method = "The time of the slots that exceeded the peak demand of their hour.";
+                let method = "The time of the slots that exceeded the peak demand of their hour. Calls of run take no slot, but need a worker.";
                 ("Run fewer workers in quiet hours", SavingSubject::Cluster, method.into())
             });
         }

@@ -30,7 +30,8 @@ pub(super) struct ViewedAction {
     /// `None` if the action or its command is not in the CAS.
     pub(super) action: Option<ActionView>,
     pub(super) result: Option<Arc<ActionResult>>,
-    /// The request at the time `at`, or the last one of `build`, or the last one that ran.
+    /// The first request that ended at or after `at`, or the last one of `build`, or the last one
+    /// that ran.
     pub(super) row: Option<ActionRow>,
     /// Set instead of `row` while the action is queued or running.
     pub(super) live: Option<LiveAction>,
@@ -59,7 +60,9 @@ impl ViewedAction {
         let has_ended = row.as_ref().is_some_and(|row| row.outcome != Outcome::Miss);
         let mut live = None;
         if !has_ended || (at.is_none() && build.is_none()) {
-            live = live::find(&request.site, &address).await;
+            // A request that was queued after `at` is a later attempt.
+            let is_meant = |it: &LiveAction| row.is_some() || at.is_none_or(|at| it.queued.0 <= at);
+            live = live::find(&request.site, &address, build).await.filter(is_meant);
             row = row.filter(|_| live.is_none());
         }
         let scope = row.as_ref().map_or("", |row| &row.scope);
@@ -142,8 +145,8 @@ impl ViewedAction {
     }
 }
 
-/// Among the requests that match `at` and `build`: the last that ran, or else the last hit, or else
-/// the last.
+/// Among the requests of `build`: the one that ended at `at`, or else the first that was answered
+/// after that time. Without `at`: the last that ran, or else the last hit, or else the last.
 async fn select_row(
     request: &PageRequest,
     address: &AddressedBlob,
@@ -155,12 +158,19 @@ async fn select_row(
     let is_wanted = |row: &ActionRow| {
         row.instance == address.instance
             && row.action == digest
-            && at.is_none_or(|at| row.ts.0 == at)
             && build.is_none_or(|build| row.invocation == build)
     };
-    let before = at.map(|at| Timestamp(at.saturating_add(1)));
-    let mut rows = index.action_requests(&digest, before, MAX_ACTION_ROWS).await?;
-    // The build's request may be older than the latest `MAX_ACTION_ROWS`.
+    let rank = |row: &ActionRow| (row.outcome.ran(), row.outcome == Outcome::Hit, row.ts);
+    if let Some(at) = at {
+        let before = Some(Timestamp(at.saturating_add(1)));
+        let rows = index.action_requests(&digest, before, MAX_ACTION_ROWS).await?.into_iter();
+        let exact = rows.filter(|row| is_wanted(row) && row.ts.0 == at).max_by_key(rank);
+        if exact.is_some() {
+            return Ok(exact);
+        }
+    }
+    let mut rows = index.action_requests(&digest, None, MAX_ACTION_ROWS).await?;
+    // The build's requests may be older than the latest `MAX_ACTION_ROWS`.
     if let Some(build) =
         build.filter(|_| rows.len() == MAX_ACTION_ROWS && !rows.iter().any(is_wanted))
     {
@@ -168,6 +178,11 @@ async fn select_row(
         rows =
             index.map_actions_of(build, move |row| (row.action == digest).then_some(row)).await?;
     }
-    let rank = |row: &ActionRow| (row.outcome.ran(), row.outcome == Outcome::Hit, row.ts);
-    Ok(rows.into_iter().filter(is_wanted).max_by_key(rank))
+    let rows = rows.into_iter().filter(is_wanted);
+    Ok(match at {
+        Some(at) => rows
+            .filter(|row| row.ts.0 > at && row.outcome != Outcome::Miss)
+            .min_by_key(|row| row.ts),
+        None => rows.max_by_key(rank),
+    })
 }

@@ -62,7 +62,9 @@ pub(super) async fn report_misses(request: PageRequest) -> PageResult {
     let typed = request.url.get("q").ok_or_else(|| Error::bad_request(format!("{USAGE} as q.")))?;
     let index = &request.site.index;
     let instance = request.url.get("instance").map(str::to_owned);
-    let is_wanted = move |row: &ActionRow| instance.as_ref().is_none_or(|it| row.instance == *it);
+    let is_wanted = move |row: &ActionRow| {
+        !row.is_call() && instance.as_ref().is_none_or(|it| row.instance == *it)
+    };
     let found = find(index, typed).await?;
     let is_whole_build = matches!(found, Match::Build(_));
     let tally = match found {
@@ -195,7 +197,8 @@ async fn find(index: &RowIndex, typed: &str) -> Result<Match> {
     Ok(Match::Rows(rows))
 }
 
-/// The build whose id begins with `text`, or else the target with that name.
+/// The build whose id begins with `text`, or the action with that short hash, or else the target
+/// with that name.
 async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<Match> {
     if text.len() >= MIN_PREFIX_BYTES {
         let filter = build_list::filter(&urls::build_list().with("id", text))?;
@@ -203,6 +206,9 @@ async fn find_by_partial_name(index: &RowIndex, text: &str) -> Result<Match> {
         if let Some(id) = only_match(text, builds.into_iter().map(|build| build.row.invocation))? {
             return Ok(Match::Build(id));
         }
+    }
+    if let Some(hash) = index.whole_action_hash(text).await? {
+        return Ok(Match::Rows(index.action_requests(&hash, None, MAX_ROWS).await?));
     }
     let rows = match only_match(text, index.labels_matching(text).await?.named)? {
         Some(label) => index.target_actions(&label, None, MAX_ROWS).await?,

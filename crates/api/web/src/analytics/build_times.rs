@@ -196,9 +196,9 @@ fn groups(
         Column::main(heading),
         Column::number("Builds"),
         Column::number("Median"),
-        Column::number("95th percentile").wide_only(),
+        Column::number("95th percentile"),
     ];
-    columns.extend(WAIT_LABELS.map(|name| Column::number(name).wide_only()));
+    columns.extend(WAIT_LABELS.map(|name| Column::number(name)));
     let mut table = Table::new(&title, columns);
     for times::GroupTimes { name, times } in &report.groups {
         let parts = times.mean.parts();

@@ -161,9 +161,9 @@ fn determinism(_: &PageRequest, report: &Report) -> Markup {
     let title = "Different outputs for equal inputs";
     let columns = [
         Column::main("Target and differing files"),
-        Column::text("Kind").wide_only(),
+        Column::text("Kind"),
         Column::number("Times"),
-        Column::number("Latest").wide_only(),
+        Column::number("Latest"),
     ];
     let mut table = Table::new(title, columns);
     for cache::Nondeterministic { target, count: times, latest } in &report.nondeterministic {
@@ -213,16 +213,14 @@ fn evictions(request: &PageRequest, report: &Report) -> Markup {
         "By store",
         [
             Column::main("Store"),
-            Column::number("Entries").wide_only(),
+            Column::number("Entries"),
             Column::number("Evicted"),
             Column::number("Never read"),
         ],
     );
     let largest = "Largest blobs that were never read";
-    let mut unread = Table::new(
-        largest,
-        [Column::main("Hash"), Column::text("Store").wide_only(), Column::number("Size")],
-    );
+    let mut unread =
+        Table::new(largest, [Column::main("Hash"), Column::text("Store"), Column::number("Size")]);
     for tier in &report.evictions {
         let never_read =
             if tier.unread_blobs == 0 { NONE.to_owned() } else { bytes(tier.unread_bytes) };
@@ -242,9 +240,9 @@ fn evictions(request: &PageRequest, report: &Report) -> Markup {
 fn ranking(heading: &str, rows: &[Lookups], name: fn(&str) -> Markup) -> Table {
     let columns = [
         Column::main(heading),
-        Column::text("Main causes of misses").wide_only(),
+        Column::text("Main causes of misses"),
         Column::number("Hit rate"),
-        Column::number("Misses").wide_only(),
+        Column::number("Misses"),
         Column::number("Run time"),
     ];
     let mut table = Table::new(heading, columns);

@@ -62,7 +62,7 @@ pub(super) fn table(report: &Report) -> Table {
         Column::main("Change"),
         Column::number("Misses"),
         Column::number("As the only cause"),
-        Column::number("Run time").wide_only(),
+        Column::number("Run time"),
     ];
     let mut table = Table::new("Root causes", columns);
     for cause in &report.causes {

@@ -6,8 +6,9 @@ use bbb_html::chart::{Cell, Chart, HeatMap, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Column, Filters, Nav, Table, Tone, Url, empty, meter, section_with};
 use bbb_row_index::rollup::HOUR_US;
+use bbb_rows::CALL_TOOL;
 use bbb_trends::Period;
-use bbb_trends::capacity::{self, AcceptableWait, Load, Pool, Report};
+use bbb_trends::capacity::{self, AcceptableWait, Load, Pool, PoolCalls, Report};
 use maud::{Markup, html};
 
 use super::cells::{self, pool_name};
@@ -29,12 +30,16 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let page = layout::page(&request, Nav::Capacity, report.period);
     response::send(&request, page, &headlines(&report), &report, || {
         if report.pools.is_empty() {
-            return layout::nothing_recorded(&request, "remote executions");
+            if report.calls.is_empty() {
+                return layout::nothing_recorded(&request, "remote executions");
+            }
+            return html! { (calls(&report)) (layout::remark("No action has asked for a slot in this period.")) };
         }
         let url = request.url.with("wait", request.url.get("wait").unwrap_or(&seconds(wait.0)));
         html! {
             (Filters::new(&url).keep("days").keep("to").keep("pool").text("wait", "Acceptable wait"))
             (pools(&report.pools, wait, &request.url))
+            (calls(&report))
             @if let Some(pool) = &report.pool {
                 @let aside = format!("Pool: {}", cells::clipped(pool_name(pool)));
                 (charts(&report, &aside))
@@ -116,10 +121,8 @@ fn builds_at(hour_of_day: u64, period: Period) -> Url {
 
 pub(super) fn pools(pools: &[Pool], wait: AcceptableWait, url: &Url) -> Markup {
     let mut columns = vec![Column::main("Pool")];
-    columns.extend(
-        ["Actions", "Median wait", "95th percentile", "Slots in use"]
-            .map(|it| Column::number(it).wide_only()),
-    );
+    columns
+        .extend(["Actions", "Median wait", "95th percentile", "Slots in use"].map(Column::number));
     columns.extend(["Slots", "Slots needed"].map(Column::number));
     let mut table = Table::new("Pools", columns);
     for Pool { name, load } in pools {
@@ -142,6 +145,25 @@ pub(super) fn pools(pools: &[Pool], wait: AcceptableWait, url: &Url) -> Markup {
         format!("Slots needed to start 95% of the actions within {}", seconds(wait.0)),
         table,
     )
+}
+
+fn calls(report: &Report) -> Markup {
+    let mut columns = vec![Column::main("Pool")];
+    columns.extend(["Calls", "Median wait", "95th percentile", "Run time"].map(Column::number));
+    let mut table = Table::new("Calls of run", columns);
+    let url = links::builds_of(report.period).with("tool", CALL_TOOL);
+    for PoolCalls { name, calls, queue_p50_us, queue_p95_us, run_us } in &report.calls {
+        table.row(&[
+            &cells::clipped(pool_name(name)),
+            &links::number_link(&url, count(*calls)),
+            &micros(*queue_p50_us),
+            &micros(*queue_p95_us),
+            &cells::hours(*run_us),
+        ]);
+    }
+    html! { @if !report.calls.is_empty() {
+        (section_with("Calls of run", "A call takes no slot, but waits for a place at a worker", table))
+    } }
 }
 
 fn charts(report: &Report, aside: &str) -> Markup {

@@ -7,7 +7,8 @@
 use bbb_html::chart::{Mark, Unit};
 use bbb_html::format::{bytes, count, percent};
 use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, empty, section, section_with};
-use bbb_row_index::sql_literal;
+use bbb_row_index::{rollup::CALLS_NAME, sql_literal};
+use bbb_rows::CALL_TOOL;
 use bbb_trends::cost::{self, Grouping, Report, Spending};
 use bbb_trends::savings::{self, Saving, SavingSubject};
 use bbb_trends::{Day, Prices, Resources};
@@ -106,6 +107,9 @@ fn usage_headline(report: &Report) -> Option<Headline> {
         text =
             with_name(text.words(format!("; the largest share, {share}, went to ")), &group.name);
     }
+    if total.used.call_us > 0 && report.target.is_none() {
+        text = text.words(format!(". Calls ran for {}", hours(total.used.call_us)));
+    }
     Some(Headline::new("usage", Tone::Info, text.words(".")))
 }
 
@@ -203,6 +207,7 @@ fn evidence_url(saving: &Saving, period: &Url) -> Url {
 /// The builds of some days, or the actions of the report's target until the last of them.
 fn details_url(report: &Report, from: Day, to: Day) -> Url {
     match &report.target {
+        Some(label) if label == CALLS_NAME => links::builds(from, to).with("tool", CALL_TOOL),
         Some(label) => target_actions_url(label, to),
         None => links::builds(from, to),
     }
@@ -232,8 +237,13 @@ fn figures(request: &PageRequest, report: &Report) -> Figures {
             "",
         );
     }
+    figures = figures.figure("Slot time", number_link(&url, hours(used.slot_us)), "");
+    if used.call_us > 0 {
+        let calls = links::builds_of(report.period).with("tool", CALL_TOOL);
+        figures =
+            figures.figure("Call time", number_link(&calls, hours(used.call_us)), "takes no slot");
+    }
     figures = figures
-        .figure("Slot time", number_link(&url, hours(used.slot_us)), "")
         .figure("Downloads", secondary_number_link(&url, bytes(used.downloaded_bytes)), "")
         .figure("Outputs", secondary_number_link(&url, bytes(used.written_bytes)), "");
     if !request.is_restricted() {
@@ -290,6 +300,10 @@ fn chart(report: &Report) -> Markup {
         }
     } else {
         chart = chart.series(subject, Mark::Bars(3), used().map(|it| Some(it?.slot_us as f64)));
+        if report.total.used.call_us > 0 {
+            chart =
+                chart.series("Call time", Mark::Line(5), used().map(|it| Some(it?.call_us as f64)));
+        }
     }
     section_with(&title, report.target.as_deref().map(cells::target).unwrap_or_default(), chart)
 }
@@ -303,13 +317,17 @@ fn groups(
     let priced = report.prices.is_some();
     let mut columns = vec![Column::main(heading)];
     let has_bucket = !request.is_restricted();
-    columns.extend(has_bucket.then(|| Column::number("Bucket requests").wide_only()));
-    columns.extend(["Outputs", "Downloads"].map(|it| Column::number(it).wide_only()));
-    columns.extend(priced.then(|| Column::number("Slot time").wide_only()));
+    columns.extend(has_bucket.then(|| Column::number("Bucket requests")));
+    columns.extend(["Outputs", "Downloads"].map(Column::number));
+    let has_calls = report.total.used.call_us > 0;
+    columns.extend(has_calls.then(|| Column::number("Call time")));
+    columns.extend(priced.then(|| Column::number("Slot time")));
     columns.extend([if priced { "Cost" } else { "Slot time" }, "Per day"].map(Column::number));
     let mut table = Table::new(&title, columns);
     for cost::GroupSpending { name, spending } in &report.groups {
+        let is_calls = name == CALLS_NAME && matches!(by, Grouping::Target | Grouping::Mnemonic);
         let details_url = match by {
+            _ if is_calls => links::builds_of(report.period).with("tool", CALL_TOOL),
             Grouping::Target => target_actions_url(name, report.period.to),
             Grouping::Mnemonic => links::query(&format!(
                 "SELECT target, count(exit_code) AS runs, sum(exec_us) FROM actions\n\
@@ -321,15 +339,14 @@ fn groups(
         let url =
             if by == Grouping::Target { request.url.with(key, name) } else { details_url.clone() };
         // An output path, which stands in for a missing label, has no page.
-        let has_page = !name.is_empty() && (by != Grouping::Target || name.contains(':'));
+        let has_page =
+            is_calls || !name.is_empty() && (by != Grouping::Target || name.contains(':'));
         let used = spending.used;
         let mut numbers = Vec::new();
         numbers.extend(has_bucket.then(|| count(used.bucket_reads + used.bucket_writes)));
-        numbers.extend([
-            bytes(used.written_bytes),
-            bytes(used.downloaded_bytes),
-            hours(used.slot_us),
-        ]);
+        numbers.extend([bytes(used.written_bytes), bytes(used.downloaded_bytes)]);
+        numbers.extend(has_calls.then(|| hours(used.call_us)));
+        numbers.push(hours(used.slot_us));
         numbers.extend(priced.then(|| amount(spending, report.prices.as_ref())));
         numbers.push(per_day(report, spending));
         let numbers = links::number_links(has_page.then_some(&details_url), numbers);

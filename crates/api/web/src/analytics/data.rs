@@ -164,7 +164,7 @@ fn result(answer: &SqlResult) -> Markup {
 fn columns(view: &TableView) -> Markup {
     let mut table = Table::new(
         view.name,
-        [Column::text("Column"), Column::text("Type").wide_only(), Column::prose("Meaning")],
+        [Column::text("Column"), Column::text("Type"), Column::prose("Meaning")],
     );
     for column in view.columns {
         let meaning = html! {

@@ -89,7 +89,7 @@ pub(super) fn table(tests: &[FlakyTest], logs: &Url) -> Table {
     let columns = [
         Column::main("Test"),
         Column::number("Flakes"),
-        Column::number("Broken builds").wide_only(),
+        Column::number("Broken builds"),
         Column::number("Time lost"),
     ];
     let mut table = Table::new("Flaky tests", columns);
@@ -146,7 +146,7 @@ fn builds_table(builds: &[FlakyBuild]) -> Table {
         Column::text("Build"),
         Column::main("Effect"),
         Column::number("Flakes"),
-        Column::number("When").wide_only(),
+        Column::number("When"),
     ];
     let mut table = Table::new("Builds", columns);
     for build in builds.iter().filter(|build| !build.invocation.is_empty()) {

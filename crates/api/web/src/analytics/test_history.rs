@@ -172,8 +172,8 @@ fn near_timeout(report: &Report) -> Markup {
     let title = "Tests near their timeout";
     let columns = [
         Column::main("Test"),
-        Column::number("Longest pass").wide_only(),
-        Column::number("Timeout").wide_only(),
+        Column::number("Longest pass"),
+        Column::number("Timeout"),
         Column::number("Used"),
         Column::number("Timed out"),
     ];
@@ -218,9 +218,9 @@ fn cell(&Results { passed, failed, cached }: &Results, url: Url) -> Cell {
 fn times(tests: &[TestTimes], report: &Report) -> Table {
     let columns = [
         Column::main("Test"),
-        Column::number("Runs").wide_only(),
+        Column::number("Runs"),
         Column::number("Mean"),
-        Column::number("Longest pass").wide_only(),
+        Column::number("Longest pass"),
         Column::number("Total time"),
     ];
     let mut table = Table::new("Tests", columns);

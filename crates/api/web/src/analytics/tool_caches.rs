@@ -124,12 +124,12 @@ fn table(uses: &[ToolUse], by_identity: bool) -> Table {
     let columns = [
         Column::main(first),
         Column::number("Hit rate"),
-        Column::number("Hits").wide_only(),
-        Column::number("Misses").wide_only(),
-        Column::number("Uploads").wide_only(),
-        Column::number("Refused").wide_only(),
-        Column::number("Read").wide_only(),
-        Column::number("Written").wide_only(),
+        Column::number("Hits"),
+        Column::number("Misses"),
+        Column::number("Uploads"),
+        Column::number("Refused"),
+        Column::number("Read"),
+        Column::number("Written"),
         Column::number("Time saved"),
     ];
     let mut table = Table::new(first, columns);

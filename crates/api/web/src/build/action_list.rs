@@ -68,7 +68,8 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
 }
 
 /// Redirects a click in the timeline chart, which knows only a prefix of the hash, to the action's
-/// page. A visitor who may not see the whole cluster gets the filtered list instead.
+/// page. The filtered list takes its place if the build has several requests for the action, and
+/// for a visitor who may not see the whole cluster.
 pub(super) async fn open(request: PageRequest, build: Invocation) -> PageResult {
     let hash = request.param("hash").to_ascii_lowercase();
     if request.is_restricted() {
@@ -77,9 +78,10 @@ pub(super) async fn open(request: PageRequest, build: Invocation) -> PageResult 
     let actions = build.actions(&request.site).await?;
     let unfinished = unfinished(&request, &build).await;
     let url = blocking(move || {
-        let mut all = actions.and_unfinished(&unfinished);
-        let action = all.find(|action| action.digest.hex().as_str().starts_with(&hash))?;
-        Some(labels::action_url(build.id(), action))
+        let all = actions.and_unfinished(&unfinished);
+        let mut requests = all.filter(|action| action.digest.hex().as_str().starts_with(&hash));
+        let url = labels::action_url(build.id(), requests.next()?);
+        Some(requests.next().map_or(url, |_| build.url("actions").with("q", &hash)))
     });
     let unknown = || Error::not_found("No such action", "This build has no action with this hash.");
     request.redirect(&url.await?.ok_or_else(unknown)?)
@@ -252,7 +254,7 @@ pub(super) fn table(
             let column = match key {
                 "name" => Column::main(heading),
                 "total" => Column::number(heading),
-                _ => Column::number(heading).wide_only(),
+                _ => Column::number(heading),
             };
             match order {
                 Some(order) => {
@@ -261,8 +263,8 @@ pub(super) fn table(
                 None => column,
             }
         });
-    let result = Column::text("Result").wide_only();
-    let worker = Column::text("Worker").wide_only();
+    let result = Column::text("Result");
+    let worker = Column::text("Worker");
     let mut table = Table::new(
         "Actions",
         [name, result, worker, start, queue, fetch, run, upload, memory, total],

@@ -224,11 +224,8 @@ fn draw(
 }
 
 fn reuse_table(rows: &[&ActionRow]) -> Table {
-    let columns = [
-        Column::main("Action"),
-        Column::prose("Unread changes").wide_only(),
-        Column::number("Saved"),
-    ];
+    let columns =
+        [Column::main("Action"), Column::prose("Unread changes"), Column::number("Saved")];
     let mut table = Table::new("Reused results", columns);
     for row in rows {
         let name = if row.target.is_empty() { format::short(&row.action) } else { &row.target };
@@ -285,8 +282,7 @@ fn mnemonic_table(build: &Invocation, rows: &[MnemonicHitRate<'_>]) -> Table {
 }
 
 pub(super) fn miss_table(request: &PageRequest, build: &str, misses: &[&Action]) -> Table {
-    let columns =
-        [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
+    let columns = [Column::main("Action"), Column::text("Why"), Column::number("Run time")];
     let mut table = Table::new("Misses", columns);
     for action in misses {
         table.row(&[

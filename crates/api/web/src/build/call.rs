@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::failures::{self, Failure};
 use super::frame::{self, Tab};
-use super::invocation::Invocation;
+use super::invocation::{BuildSource, Invocation};
 use super::overview::BuildOverview;
 use super::paging::PageWindow;
 use super::{attachment, overview};
@@ -72,7 +72,12 @@ pub(super) async fn failure(request: &PageRequest, call: &Invocation) -> Option<
         return None;
     }
     let start = match call.summary.exit_code {
+        Some(0) => "The command exited with 0, but run failed afterwards; its own output says why"
+            .to_owned(),
         Some(code) if call.events.exit_name.is_empty() => format!("The exit code is {code}"),
+        None if call.source == BuildSource::Requests => {
+            "No further details are recorded".to_owned()
+        }
         _ => "The command did not run to its end".to_owned(),
     };
     Some(Failure {

@@ -52,8 +52,8 @@ fn draw(view: &CandidatesView<'_>) -> Page {
     let build = view.build;
     let columns = [
         Column::main("Build"),
-        Column::number("Cache hits").wide_only(),
-        Column::number("Duration").wide_only(),
+        Column::number("Cache hits"),
+        Column::number("Duration"),
         Column::number("Started"),
     ];
     let mut table = Table::new("Earlier builds", columns);

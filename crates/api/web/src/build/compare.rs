@@ -29,7 +29,11 @@ struct ComparisonView<'a> {
     before: &'a Invocation,
     after: &'a Invocation,
     settings: Paged<Difference<String>>,
+    /// Those of `results` that fail in the second build, and did not in the first.
+    newly_failing: Paged<Difference<StatusLabel>>,
     results: Paged<Difference<StatusLabel>>,
+    #[serde(skip)]
+    other_results: Paged<Difference<StatusLabel>>,
     lost_hits: Paged<ActionPair<'a>>,
     ran_again: Paged<ActionPair<'a>>,
     added: Paged<&'a Action>,
@@ -50,13 +54,15 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         let window = |name| PageWindow::named(&request, name, PAGE_ROWS);
         let actions = differences::actions(&before_actions, &after_actions);
         let results = differences::results(&before, &after);
+        let (newly_failing, other_results): (Vec<_>, Vec<_>) =
+            results.iter().cloned().partition(Difference::is_new_failure);
         // The page that compares a group's first action with its counterpart in the first build.
         let diff_url = |group: Option<&MissGroup>| {
             let (ts, digest) = &group?.first;
             let earlier = &changes.as_ref()?.get(*ts, digest)?.previous;
             Some(why_ran::first_diff_url(&after, &after_actions, group?)?.with("against", earlier))
         };
-        let mut headlines: Vec<_> = new_failures(&results).into_iter().collect();
+        let mut headlines: Vec<_> = new_failures(&newly_failing, &after).into_iter().collect();
         headlines.extend(duration(&before, &after));
         headlines.extend(why_ran::cause_headlines(
             &request,
@@ -69,7 +75,9 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
             before: &before,
             after: &after,
             settings: window("settings")?.paginate(differences::settings(&before, &after)),
+            newly_failing: window("newly_failing")?.paginate(newly_failing),
             results: window("results")?.paginate(results),
+            other_results: window("results")?.paginate(other_results),
             lost_hits: window("lost_hits")?.paginate(actions.lost_hits),
             ran_again: window("ran_again")?.paginate(actions.ran_again),
             added: window("added")?.paginate(actions.added),
@@ -84,24 +92,29 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
 
 async fn load(request: &PageRequest, placeholder: &str) -> Result<Invocation> {
     let id = request.param(placeholder);
-    Invocation::load(&request.site, id).await?.ok_or_else(|| frame::unknown(id))
+    Invocation::load_visible(request, id).await?.ok_or_else(|| frame::unknown(id))
 }
 
-/// Names the targets that fail now and passed before.
-fn new_failures(results: &[Difference<StatusLabel>]) -> Option<Headline> {
-    let has_tone = |label: Option<StatusLabel>, tone| label.is_some_and(|label| label.tone == tone);
-    let mut broken = results
-        .iter()
-        .filter(|it| has_tone(it.before, Tone::Good) && has_tone(it.after, Tone::Bad));
-    let first = Sentence::default().name(&broken.next()?.name);
-    let text = match broken.count() as u64 {
-        0 => first.words(" passed in the first build and fails in the second."),
-        others => first.words(format!(
-            " and {} passed in the first build and fail in the second.",
-            format::plural(others, "other target")
-        )),
+/// Names the first of the targets that are newly failing.
+fn new_failures(broken: &[Difference<StatusLabel>], after: &Invocation) -> Option<Headline> {
+    let (first, others) = broken.split_first()?;
+    let (subject, fail) = match others.len() as u64 {
+        0 => (String::new(), "fails"),
+        others => (format!(" and {}", format::plural(others, "other target")), "fail"),
     };
-    Some(Headline { kind: "new_failures", tone: Tone::Bad, text, url: None })
+    let has_passed =
+        |it: &Difference<StatusLabel>| it.before.is_some_and(|it| it.tone == Tone::Good);
+    let text = Sentence::default().name(&first.name).words(if broken.iter().all(has_passed) {
+        format!("{subject} passed in the first build and {fail} in the second.")
+    } else {
+        format!("{subject} {fail} in the second build, and did not in the first.")
+    });
+    Some(Headline {
+        kind: "new_failures",
+        tone: Tone::Bad,
+        text,
+        url: Some(urls::build(after.id())),
+    })
 }
 
 /// Compares the durations of two builds that have ended.
@@ -139,8 +152,9 @@ fn draw(request: &PageRequest, view: &ComparisonView<'_>) -> Page {
         .headlines(headline::draw(request, &view.headlines))
         .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
         .body(html! { div.comparison {
+            (paged_section(request, "Newly failing", &view.newly_failing, |rows| change_table("Target", rows, StatusLabel::render)))
             (figures(before, after))
-            (paged_section(request, "Results that differ", &view.results, |rows| change_table("Target", rows, StatusLabel::render)))
+            (paged_section(request, if view.newly_failing.total > 0 { "Other results that differ" } else { "Results that differ" }, &view.other_results, |rows| change_table("Target", rows, StatusLabel::render)))
             @if let Some(remark) = remark { (section("Settings", html! { p.muted { (remark) } })) }
             (paged_section(request, "Settings that differ", &view.settings, |rows| change_table("Setting", rows, |text| details::value(text))))
             (paged_section(request, "Cached before, not cached now", &view.lost_hits, misses))
@@ -196,7 +210,7 @@ fn figures(before: &Invocation, after: &Invocation) -> Table {
 }
 
 fn number_table(subject: &str) -> Table {
-    let change = Column::number("Change").wide_only();
+    let change = Column::number("Change");
     Table::new(
         subject,
         [Column::main(subject), Column::number("Before"), Column::number("After"), change],
@@ -228,8 +242,7 @@ fn change_table<T>(subject: &str, changes: &[Difference<T>], show: fn(&T) -> Mar
 }
 
 fn miss_table(request: &PageRequest, build: &str, pairs: &[ActionPair<'_>]) -> Table {
-    let columns =
-        [Column::main("Action"), Column::text("Why"), Column::number("Run time").wide_only()];
+    let columns = [Column::main("Action"), Column::text("Why"), Column::number("Run time")];
     let mut table = Table::new("Misses", columns);
     for ActionPair { before, after } in pairs {
         // The recorded reason refers to the latest similar action, which can be a third build's. So

@@ -6,13 +6,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use bbb_build_events::{Build, TestAttempt};
+use bbb_build_events::{Build, TargetStatus, TestAttempt};
+use bbb_html::Tone;
 use bbb_rows::Outcome;
 use bbb_timeline::{Action, ActionSet};
 use serde::Serialize;
 
 use super::invocation::Invocation;
 use super::labels::{self, StatusLabel};
+use super::targets::FailedActions;
 
 /// Settings that differ between any two builds and affect nothing.
 const ALWAYS_DIFFERENT: [&str; 8] = [
@@ -29,12 +31,20 @@ const ALWAYS_DIFFERENT: [&str; 8] = [
 const MIN_SLOWDOWN_US: u64 = 100_000;
 
 /// A value that differs. `None` means that the build does not have it.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(super) struct Difference<T> {
     pub(super) kind: &'static str,
     pub(super) name: String,
     pub(super) before: Option<T>,
     pub(super) after: Option<T>,
+}
+
+impl Difference<StatusLabel> {
+    /// Whether the target fails in the second build, and did not in the first.
+    pub(super) fn is_new_failure(&self) -> bool {
+        let fails = |label: Option<StatusLabel>| label.is_some_and(|label| label.tone == Tone::Bad);
+        fails(self.after) && !fails(self.before)
+    }
 }
 
 /// An action of the second build, and its counterpart in the first.
@@ -83,19 +93,24 @@ pub(super) fn results(before: &Invocation, after: &Invocation) -> Vec<Difference
         return Vec::new();
     }
     let mut changes = differing("target", &verdicts(&before.events), &verdicts(&after.events));
+    // A target that only needs a failed one comes after that one.
+    let failed = FailedActions::of(&after.events);
     changes.sort_by_key(|change| {
-        (change.after.map_or(u8::MAX, StatusLabel::urgency), change.before.is_none())
+        let urgency = change.after.map_or(u8::MAX, StatusLabel::urgency);
+        (urgency, !failed.is_of(&change.name), change.before.is_none())
     });
     changes
 }
 
 /// The tests that took longer, in milliseconds, by how much. A cached result has the duration of
-/// another build's test run, so cached tests are left out.
+/// another build's test run, so cached tests are left out, as are those that failed.
 pub(super) fn slower_tests(before: &Build, after: &Build) -> Vec<Difference<u64>> {
     let times = |build: &Build| {
         let is_cached = |attempt: &TestAttempt| attempt.cached_locally || attempt.cached_remotely;
         let ran = build.tests.iter().filter(|test| !test.attempts.iter().any(is_cached));
-        ran.map(|test| (test.label.clone(), test.duration_ms)).collect()
+        ran.filter(|test| !test.status.is_failure())
+            .map(|test| (test.label.clone(), test.duration_ms))
+            .collect()
     };
     let loss = |change: &Difference<u64>| {
         slowdown(change.before?.saturating_mul(1000), change.after?.saturating_mul(1000))
@@ -209,6 +224,14 @@ fn verdicts(build: &Build) -> ValuesByName<StatusLabel> {
     for results in [&mut targets, &mut tests] {
         results.sort_by_key(|(_, label)| Reverse(label.urgency()));
         verdicts.extend(results.iter().map(|&(name, label)| (name.clone(), label)));
+    }
+    // If the execution of a test has broken down, Bazel may give the test no verdict.
+    for action in &build.failed_actions {
+        if let Some(verdict) = verdicts.get_mut(&action.label)
+            && matches!(verdict.tone, Tone::Waiting | Tone::Neutral)
+        {
+            *verdict = labels::target(TargetStatus::Failed);
+        }
     }
     verdicts
 }

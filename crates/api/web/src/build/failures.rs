@@ -374,9 +374,10 @@ fn matching_row<'a>(
     // The recorded output is the first by name, such as `a.d` for the primary output `a.o`. So the
     // paths are compared without their extensions.
     let stem = |path: &'_ str| path.rsplit_once('.').map_or(path, |parts| parts.0).to_owned();
-    let same_output = alike().find(|row| {
+    let same_output = alike().filter(|row| {
         !row.output.is_empty() && stem(&action.primary_output).ends_with(&stem(&row.output))
     });
+    let same_output = same_output.min_by_key(|row| !row.failed);
     let is_only_failure =
         all.iter().filter(|other| is_alike(&other.label, &other.mnemonic)).count() == 1;
     // Bazel reports a test as a failed action only if its execution gave a gRPC error.

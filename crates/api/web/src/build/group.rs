@@ -73,9 +73,9 @@ fn draw(request: &PageRequest, view: &BuildGroupView<'_>) -> Page {
 fn table(view: &BuildGroupView<'_>) -> Table {
     let columns = [
         Column::main("Build"),
-        Column::text("When").wide_only(),
-        Column::number("Start").wide_only(),
-        Column::number("Cache hits").wide_only(),
+        Column::text("When"),
+        Column::number("Start"),
+        Column::number("Cache hits"),
         Column::number("Duration"),
     ];
     // The axis takes 99%, which leaves room for a last bar of the least width, 1%.

@@ -76,10 +76,15 @@ impl Invocation {
         Self::load_visible(request, request.param("id")).await
     }
 
-    /// Like [`Self::load_for`], for any build.
+    /// Like [`Self::load_for`], for any build. The id may be a short one.
     pub(super) async fn load_visible(request: &PageRequest, id: &str) -> Result<Option<Self>> {
         let site = &request.site;
         let mut found = Self::load(site, id).await?;
+        if found.is_none()
+            && let Some(id) = request.index().whole_build_id(id).await?
+        {
+            found = Self::load(site, &id).await?;
+        }
         if let Some(Self { events, call_output, .. }) = &mut found
             && events.is_call
             && request.visitor.sees_private(&events.instance, (&events.identity, &events.scope))
@@ -175,6 +180,9 @@ impl Invocation {
         let mut summary = BuildSummary::of_events(&events, indexed.totals);
         if indexed.row.status == BuildStatus::Retried {
             summary.status = BuildStatus::Retried;
+        }
+        if events.is_call && summary.status == BuildStatus::Passed && indexed.totals.failed > 0 {
+            summary.status = BuildStatus::Failed;
         }
         let indexed_id = indexed.row.invocation;
         let attempts = Vec::new();

@@ -108,13 +108,14 @@ pub(super) fn action(action: &Action) -> StatusLabel {
     }
 }
 
-/// The page of an action as requested in `build`.
+/// The page of this very request of `build`, which may have made several for the action.
 pub(super) fn action_url(build: &str, action: &Action) -> Url {
-    urls::action(&action.instance, &action.digest).with("build", build)
+    let at = if action.progress.is_some() { action.start_us } else { action.end_us() };
+    urls::action(&action.instance, &action.digest).with("build", build).with("at", at)
 }
 
 pub(super) fn why_url(build: &str, action: &Action) -> Url {
-    urls::why(&action.instance, &action.digest).with("build", build)
+    action_url(build, action).join("why")
 }
 
 /// An action's state and name, above its kind and output.

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use bbb_build_events::Log;
+use bbb_build_events::{Log, Test, TestStatus};
 use bbb_html::{Column, Table, Tone, ansi, format};
 use bbb_rows::{ActionRow, BuildStatus, CANCELLED, Outcome, Timestamp};
 use bbb_scheduler::OperationState;
@@ -12,7 +12,11 @@ use bbb_tracker::{LiveAction, LiveActions, LiveStage, search_unstarted};
 use regex::Regex;
 use tokio::time::timeout;
 
-use super::{invocation::Invocation, labels, similar};
+use super::{
+    invocation::Invocation,
+    labels::{self, StatusLabel},
+    similar,
+};
 use crate::{
     headline::{Headline, Sentence},
     listings::first_non_empty,
@@ -39,6 +43,28 @@ pub(super) async fn read(site: &Site, build: &Invocation) -> LiveActions {
 /// The first few queued and running actions, for the overview.
 pub(super) async fn first_actions(site: &Site, build: &Invocation) -> Vec<LiveAction> {
     search(site, build, LISTED_ACTIONS).await.actions
+}
+
+/// The queued and running executions of the build's tests.
+pub(super) async fn of_tests(site: &Site, build: &Invocation) -> Vec<LiveAction> {
+    let mut actions = read(site, build).await.actions;
+    actions.retain(|action| bbb_tracker::is_test(&action.mnemonic));
+    actions
+}
+
+/// The status of a test. Bazel reports nothing of a test before its first result, so the cluster's
+/// `executions` say whether it runs.
+pub(super) fn test_label(test: &Test, executions: &[LiveAction]) -> StatusLabel {
+    let own = executions
+        .iter()
+        .filter(|it| test.status == TestStatus::Pending && it.target == test.label);
+    match own
+        .min_by_key(|it| (it.stage == LiveStage::Queued, it.stage == LiveStage::Fetching))
+        .map(live::stage)
+    {
+        Some((tone, text)) => StatusLabel { tone, text },
+        None => labels::test(test.status),
+    }
 }
 
 /// The actions that a cancelled build has left in the queue, as they will be recorded. That takes a
@@ -206,8 +232,7 @@ fn bazel_progress_counts(log: &Log) -> Option<(String, String)> {
 }
 
 pub(super) fn table(request: &PageRequest, actions: &[LiveAction]) -> Table {
-    let columns =
-        [Column::main("Action"), Column::prose("State").wide_only(), Column::number("Age")];
+    let columns = [Column::main("Action"), Column::prose("State"), Column::number("Age")];
     let mut table = Table::new("Actions in progress", columns);
     for action in actions {
         let Some(url) = live::url(action) else { continue };

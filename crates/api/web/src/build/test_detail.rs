@@ -4,6 +4,7 @@
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
 use bbb_html::{Column, Table, copy_button, empty, format, section_with, status_icon};
 use bbb_rows::Timestamp;
+use bbb_tracker::LiveAction;
 use maud::{Markup, html};
 use serde::Serialize;
 
@@ -13,7 +14,7 @@ use super::invocation::Invocation;
 use super::paging::{PageWindow, Paged};
 use super::repeat::RepeatCommand;
 use super::test_list::{TestSummary, attempt_name, decisive_attempt};
-use super::{attachment, labels, test_clues};
+use super::{attachment, labels, progress, test_clues};
 use crate::error::{Error, Result};
 use crate::excerpt::Excerpt;
 use crate::headline::{self, Headline};
@@ -48,6 +49,8 @@ struct TestDetailView<'a> {
     files: Paged<ListedFile>,
     /// What earlier builds say about a failed test.
     history: Vec<Headline>,
+    /// The test's executions that are queued or running.
+    in_progress: Vec<LiveAction>,
 }
 
 #[derive(Serialize)]
@@ -77,11 +80,13 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
                 .await,
         )
     };
-    let (log, report, history) = tokio::join!(
+    let (mut in_progress, log, report, history) = tokio::join!(
+        progress::of_tests(&request.site, &build),
         read_log,
         attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
         test_clues::headlines(&request, &build, test),
     );
+    in_progress.retain(|action| action.target == test.label);
     let cases = PageWindow::named(&request, "cases", PAGE_ROWS)?.paginate(report.cases);
     let cases_error = report.error.map(|error| secrets.text(&error));
     let cases = blocking(move || cases.map(|case| test_case::redacted(&case, &secrets))).await?;
@@ -92,7 +97,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     let attempts =
         test.attempts.iter().zip(1..).map(|(attempt, number)| NumberedAttempt { number, attempt });
     let view = TestDetailView {
-        test: TestSummary::new(&build, test),
+        test: TestSummary::new(&build, test, &in_progress),
         repeat: RepeatCommand::of_targets(&build.events, &build.events.command, [&test.label]),
         attempts: PageWindow::named(&request, "attempts", PAGE_ROWS)?.paginate(attempts),
         selected,
@@ -101,16 +106,27 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
         log,
         files,
         history,
+        in_progress,
     };
     frame::respond(&request, &build, Tab::Tests, &view, |page| {
         page.body(heading(&request, &build, test, &view)).body(match attempt {
             Some(attempt) => draw_attempt(&request, test, attempt, &view),
-            None => empty(
-                "This test has not run",
-                "It is still waiting, was skipped, or could not be built.",
-            ),
+            None if view.in_progress.is_empty() => no_result(&build, test),
+            None => html! {},
         })
     })
+}
+
+/// Explains a test that has no attempt, and that the cluster does not have.
+fn no_result(build: &Invocation, test: &Test) -> Markup {
+    match test.status {
+        TestStatus::Pending if build.is_running() => empty(
+            "This test has no result yet",
+            "It is being built, waits, or runs on the client. This page refreshes by itself.",
+        ),
+        TestStatus::FailedToBuild => empty("This test has not run", "It could not be built."),
+        _ => empty("This test has no result", "It was skipped, or the build ended first."),
+    }
 }
 
 fn requested_test<'a>(request: &PageRequest, build: &'a Invocation) -> Result<&'a Test> {
@@ -156,7 +172,7 @@ fn heading(
             div {
                 h2 { (view.test.label) }
                 ul.meta {
-                    li { (labels::test(view.test.status)) }
+                    li { (view.test.state) }
                     @if view.test.timeout_ms > 0 { li { "Time limit " (format::millis(view.test.timeout_ms)) } }
                 }
             }
@@ -167,6 +183,7 @@ fn heading(
             }
         }
         (headline::draw(request, &view.history))
+        (progress::table(request, &view.in_progress).or(html! {}))
         (attempt_table(request, test, view).or(html! {}))
         (view.attempts.links(&request.url))
     } }
@@ -175,8 +192,8 @@ fn heading(
 fn attempt_table(request: &PageRequest, test: &Test, view: &TestDetailView<'_>) -> Table {
     let columns = [
         Column::main("Attempt"),
-        Column::text("Result").wide_only(),
-        Column::text("Where").wide_only(),
+        Column::text("Result"),
+        Column::text("Where"),
         Column::number("Duration"),
     ];
     let mut table = Table::new("Attempts", columns);
@@ -233,8 +250,7 @@ fn case_table(
     attempt: &TestAttempt,
     cases: &[TestCase],
 ) -> Table {
-    let columns =
-        [Column::main("Case"), Column::text("Suite").wide_only(), Column::number("Duration")];
+    let columns = [Column::main("Case"), Column::text("Suite"), Column::number("Duration")];
     let mut table = Table::new("Cases", columns);
     for case in cases {
         let (tone, label) = test_case::label(case.status);

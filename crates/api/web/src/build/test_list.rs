@@ -4,13 +4,15 @@ use std::cmp::Reverse;
 
 use bbb_build_events::{Test, TestAttempt, TestStatus};
 use bbb_html::{Column, Filters, Table, Url, format, meter};
+use bbb_tracker::LiveAction;
 use maud::html;
 use serde::Serialize;
 
 use super::frame::{self, Tab};
 use super::invocation::Invocation;
-use super::labels;
+use super::labels::{self, StatusLabel};
 use super::paging::{PageWindow, Paged, TextFilter, choice};
+use super::progress;
 use crate::memo::blocking;
 use crate::request::{PageRequest, PageResult};
 
@@ -32,7 +34,10 @@ struct TestListView<'a> {
 #[derive(Serialize)]
 pub(super) struct TestSummary<'a> {
     pub(super) label: &'a str,
-    pub(super) status: TestStatus,
+    status: TestStatus,
+    /// `status`, or how far the cluster is with a pending test.
+    #[serde(skip)]
+    pub(super) state: StatusLabel,
     duration_ms: u64,
     pub(super) timeout_ms: u64,
     runs: u32,
@@ -43,12 +48,13 @@ pub(super) struct TestSummary<'a> {
 }
 
 impl<'a> TestSummary<'a> {
-    pub(super) fn new(build: &Invocation, test: &'a Test) -> Self {
+    pub(super) fn new(build: &Invocation, test: &'a Test, executions: &[LiveAction]) -> Self {
         let cached =
             test.attempts.iter().all(|attempt| attempt.cached_locally || attempt.cached_remotely);
         Self {
             label: &test.label,
             status: test.status,
+            state: progress::test_label(test, executions),
             duration_ms: test.duration_ms,
             timeout_ms: test.timeout_ms,
             runs: test.runs,
@@ -89,10 +95,11 @@ pub(super) fn attempt_name(test: &Test, attempt: &TestAttempt) -> String {
 }
 
 pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult {
-    blocking(move || show(&request, &build)).await?
+    let executions = progress::of_tests(&request.site, &build).await;
+    blocking(move || show(&request, &build, &executions)).await?
 }
 
-fn show(request: &PageRequest, build: &Invocation) -> PageResult {
+fn show(request: &PageRequest, build: &Invocation, executions: &[LiveAction]) -> PageResult {
     let search = TextFilter::of(request)?;
     let status = choice(request, "status", &STATUSES)?;
     let mut tests: Vec<_> =
@@ -106,7 +113,9 @@ fn show(request: &PageRequest, build: &Invocation) -> PageResult {
     });
     tests.sort_by_key(|test| (labels::test(test.status).urgency(), Reverse(test.duration_ms)));
     let view = TestListView {
-        tests: PageWindow::of(request)?.paginate(tests).map(|test| TestSummary::new(build, test)),
+        tests: PageWindow::of(request)?
+            .paginate(tests)
+            .map(|test| TestSummary::new(build, test, executions)),
     };
     frame::respond(request, build, Tab::Tests, &view, |page| {
         let none = frame::no_rows(request, build, "tests", "This build ran no tests.");
@@ -121,15 +130,15 @@ fn show(request: &PageRequest, build: &Invocation) -> PageResult {
 fn table(tests: &[TestSummary<'_>]) -> Table {
     let columns = [
         Column::main("Test"),
-        Column::text("Result").wide_only(),
-        Column::number("Shards").wide_only(),
-        Column::number("Attempts").wide_only(),
+        Column::text("Result"),
+        Column::number("Shards"),
+        Column::number("Attempts"),
         Column::number("Duration"),
     ];
     let longest = tests.iter().map(|test| test.duration_ms).max().unwrap_or(0);
     let mut table = Table::new("Tests", columns);
     for test in tests {
-        let mut label = labels::test(test.status);
+        let mut label = test.state;
         if test.status == TestStatus::Incomplete {
             // Bazel's own summary calls such a test skipped.
             label.text = "Skipped";

@@ -190,9 +190,8 @@ fn totals_cells(build: &Invocation, totals: &ExecutionTotals, url: &Url) -> [Mar
 }
 
 fn path_table(request: &PageRequest, build: &Invocation, steps: &[&TimelineStep]) -> Table {
-    let [start, queue, run] =
-        ["Start", "Queue", "Run"].map(|name| Column::number(name).wide_only());
-    let result = Column::text("Result").wide_only();
+    let [start, queue, run] = ["Start", "Queue", "Run"].map(|name| Column::number(name));
+    let result = Column::text("Result");
     let mut table = Table::new(
         "Critical path",
         [Column::main("Step"), result, start, queue, run, Column::number("Duration")],
@@ -237,7 +236,7 @@ fn mnemonic_table(build: &Invocation, mnemonics: &[&ExecutionTotals]) -> Table {
 }
 
 fn worker_table(build: &Invocation, workers: &[&WorkerTotals]) -> Table {
-    let slots = Column::number("Slots used").wide_only();
+    let slots = Column::number("Slots used");
     let mut table = Table::new(
         "Workers",
         [Column::main("Worker"), slots, Column::number("Actions"), Column::number("Run time")],

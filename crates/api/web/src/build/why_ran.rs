@@ -7,20 +7,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbb_action_diff::parse_digest;
 use bbb_html::{Column, Table, Tone, Url, format};
 use bbb_misses::{ComparedWith, MissGroup, MissSentence, Misses};
 use bbb_timeline::ActionSet;
 use maud::html;
 
 use super::invocation::Invocation;
-use super::labels::{or_dash, reason_key};
+use super::labels::{self, or_dash, reason_key};
+use crate::diff;
 use crate::error::Result;
 use crate::headline::{Headline, Sentence};
 use crate::memo::{DataVersion, blocking};
 use crate::request::PageRequest;
 use crate::site::Site;
-use crate::{diff, urls};
 
 /// How long a JSON request waits for the analysis of misses, and a page that cannot do without it.
 pub(super) const MAX_ANALYSIS_WAIT: Duration = Duration::from_secs(5);
@@ -131,13 +130,11 @@ pub(super) fn first_diff_url(
     let (ts, digest) = &group.first;
     let action =
         actions.ended_at(*ts).find(|action| digest.starts_with(action.digest.hex().as_str()))?;
-    let digest = parse_digest(action.digest_function, digest)?;
-    Some(urls::why(&action.instance, &digest).with("build", build.id()))
+    Some(labels::why_url(build.id(), action))
 }
 
 pub(super) fn cause_table(build: &Invocation, actions: &ActionSet, groups: &[&MissGroup]) -> Table {
-    let columns =
-        [Column::main("Change"), Column::number("Actions"), Column::number("Run time").wide_only()];
+    let columns = [Column::main("Change"), Column::number("Actions"), Column::number("Run time")];
     let mut table = Table::new("Root causes", columns);
     for group in groups {
         let left_out = group.causes.len().saturating_sub(LISTED_CAUSES) as u64;

@@ -11,8 +11,8 @@ use bbb_tracker::LiveAction;
 use maud::html;
 use serde::Serialize;
 
+use super::{calls::LiveCall, nodes::in_progress};
 use crate::{
-    live,
     site::{Finding, Notice},
     urls,
 };
@@ -38,6 +38,7 @@ pub(super) struct WorkerView {
     #[serde(skip)]
     pub(super) findings: Vec<Finding>,
     pub(super) actions: Vec<LiveAction>,
+    pub(super) calls: Vec<LiveCall>,
 }
 
 impl From<&WorkerState> for ExternalWorker {
@@ -73,8 +74,8 @@ impl ExternalWorker {
 pub(super) fn table(workers: &[ExternalWorker], findings: &[Finding]) -> Table {
     let columns = [
         Column::main("Worker"),
-        Column::text("System").wide_only(),
-        Column::text("Pools").wide_only(),
+        Column::text("System"),
+        Column::text("Pools"),
         Column::number("Busy slots"),
     ];
     let mut table = Table::new("External workers", columns);
@@ -93,7 +94,7 @@ pub(super) fn table(workers: &[ExternalWorker], findings: &[Finding]) -> Table {
     table
 }
 
-pub(super) fn draw(WorkerView { worker, findings, actions }: &WorkerView) -> Page {
+pub(super) fn draw(WorkerView { worker, findings, actions, calls }: &WorkerView) -> Page {
     let (tone, label) = worker.state(findings);
     let platform =
         html! { @for (name, value) in &worker.platform { div.mono { (name) "=" (value) } } };
@@ -111,9 +112,6 @@ pub(super) fn draw(WorkerView { worker, findings, actions }: &WorkerView) -> Pag
             format!("of {}", worker.slots),
         ))
         .body(section("Details", details))
-        .body(section(
-            "In progress",
-            live::table(actions).or(html! { p.muted { "The worker is idle." } }),
-        ))
+        .body(section("In progress", in_progress(calls, actions, "The worker is idle.")))
         .live(true)
 }

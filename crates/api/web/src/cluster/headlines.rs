@@ -2,6 +2,7 @@
 //! and the load on the slots.
 
 use bbb_html::{Tone, format};
+use bbb_scheduler::WorkCounts;
 
 use super::notices::health;
 use super::state::ClusterState;
@@ -15,7 +16,8 @@ pub(super) fn of_cluster(state: &ClusterState) -> Headline {
     let (tone, nodes) = healthy_nodes(state);
     match slot_usage(state) {
         Some((load_tone, slot_usage)) => {
-            let shows_load = load_tone == Tone::Bad || tone == Tone::Good && state.queued > 0;
+            let shows_load =
+                load_tone == Tone::Bad || tone == Tone::Good && state.work.queued() > 0;
             let tone = if shows_load { load_tone } else { tone };
             Headline::new("cluster", tone, Sentence::new(format!("{nodes}; {slot_usage}.")))
         }
@@ -67,13 +69,12 @@ fn healthy_nodes(state: &ClusterState) -> (Tone, String) {
     (worst.unwrap_or(Tone::Good), text)
 }
 
-/// A clause about busy slots and queued actions.
+/// A clause about busy slots, queued actions and calls.
 fn slot_usage(state: &ClusterState) -> Option<(Tone, String)> {
     if !state.scheduler_answers {
         return None;
     }
-    let slots = state.slots();
-    let busy = state.busy_slots();
+    let WorkCounts { slots, busy_slots: busy, running_actions, queued_actions, .. } = state.work;
     let mut text = match (busy, slots) {
         (_, 0) => "no node has worker slots".to_owned(),
         _ => format!(
@@ -85,21 +86,27 @@ fn slot_usage(state: &ClusterState) -> Option<(Tone, String)> {
     };
     // Workers take actions ahead of a free slot, so an empty queue does not mean that nothing
     // waits.
-    let preparing = state.running.saturating_sub(busy);
+    let preparing = running_actions.saturating_sub(busy);
     if preparing > 0 {
         text += &format!(", workers hold {}", format::plural(preparing, "more action"));
     }
-    if state.queued == 0 {
-        let tone = if state.running > 0 { Tone::Running } else { Tone::Good };
-        return Some((tone, text + ", and no action is queued"));
+    for (calls, stage) in
+        [(state.work.running_calls, "running"), (state.work.queued_calls, "queued")]
+    {
+        if calls > 0 {
+            text += &format!(", {} {} {stage}", format::plural(calls, "call"), is_or_are(calls));
+        }
     }
-    let wait_ms = state.pools.iter().map(|pool| pool.oldest_wait_ms).max().unwrap_or(0);
-    let queued = format::plural(state.queued, "action");
-    text += &format!(
-        ", and {queued} {} queued, for up to {}",
-        is_or_are(state.queued),
-        format::millis(wait_ms)
-    );
+    if queued_actions == 0 {
+        text += ", and no action is queued";
+    } else {
+        text += &format!(
+            ", and {} {} queued, for up to {}",
+            format::plural(queued_actions, "action"),
+            is_or_are(queued_actions),
+            format::millis(state.longest_action_wait_ms())
+        );
+    }
     // `pools` are the action queues. One that is asleep waits for an autoscaler, so its lack of
     // workers is not an error.
     let unmatched: u64 = state
@@ -114,7 +121,8 @@ fn slot_usage(state: &ClusterState) -> Option<(Tone, String)> {
             format!("{text}; no worker matches {} of them", format::count(unmatched)),
         ));
     }
-    Some((Tone::Running, text))
+    let is_idle = state.work.running() + state.work.queued() == 0;
+    Some((if is_idle { Tone::Good } else { Tone::Running }, text))
 }
 
 fn is_or_are(count: u64) -> &'static str {
@@ -135,7 +143,9 @@ mod tests {
             ..NodeSummary::default()
         };
         let nodes = ["a", "b", "c"].map(node).into();
-        ClusterState { nodes, running: 6, scheduler_answers: true, ..ClusterState::default() }
+        let work =
+            WorkCounts { slots: 12, busy_slots: 6, running_actions: 6, ..WorkCounts::default() };
+        ClusterState { nodes, work, scheduler_answers: true, ..ClusterState::default() }
     }
 
     #[test]
@@ -143,8 +153,8 @@ mod tests {
         let mut state = state();
         let text = "All 3 nodes are healthy; 6 of 12 slots are busy, and no action is queued.";
         assert_eq!(of_cluster(&state).text.to_string(), text);
-        state.running = 7;
-        state.queued = 2;
+        state.work.running_actions = 7;
+        state.work.queued_actions = 2;
         state.pools = vec![ActionQueueSummary {
             queued: 2,
             oldest_wait_ms: 5000,
@@ -156,6 +166,15 @@ mod tests {
         assert_eq!(of_cluster(&state).tone, Tone::Bad);
         state.nodes[1].bucket_faults = 50;
         assert_eq!([of_nodes(&state).tone, of_cluster(&state).tone], [Tone::Warn, Tone::Bad]);
+    }
+
+    #[test]
+    fn counts_calls_apart_from_slots() {
+        let mut state = state();
+        state.work =
+            WorkCounts { slots: 2, running_calls: 3, queued_calls: 1, ..WorkCounts::default() };
+        let text = "0 of 2 slots are busy, 3 calls are running, 1 call is queued, and no action is queued.";
+        assert_eq!(of_queue(&state).unwrap().text.to_string(), text);
     }
 
     #[test]

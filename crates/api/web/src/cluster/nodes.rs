@@ -6,11 +6,12 @@ use bbb_html::{
     status_icon,
 };
 use bbb_scheduler::{OperationState, Stage};
-use bbb_tracker::LiveAction;
+use bbb_tracker::{LiveAction, LiveActions, is_call};
 use maud::{Markup, html};
 use serde::Serialize;
 
 use super::{
+    calls::{self, LiveCall},
     external_workers::{self, WorkerView},
     headlines,
     notices::{self, health},
@@ -43,6 +44,7 @@ struct NodeView {
     #[serde(skip)]
     findings: Vec<Finding>,
     actions: Vec<LiveAction>,
+    calls: Vec<LiveCall>,
 }
 
 pub(super) async fn list(request: PageRequest) -> PageResult {
@@ -75,31 +77,41 @@ pub(super) async fn list(request: PageRequest) -> PageResult {
 
 pub(super) async fn page(request: PageRequest) -> PageResult {
     let name = request.param("name");
-    let ClusterState { nodes, external_workers, mut findings, .. } =
-        ClusterState::read(&request.site).await;
-    findings.retain(|finding| finding.nodes.iter().any(|it| it == name));
+    let site = &request.site;
+    let state = ClusterState::read(site).await;
     let is_here = |state: &OperationState| matches!(&state.stage, Stage::Executing { worker, .. } if **worker == *name);
-    let actions =
-        async { live::search(&request.site, is_here, live::MAX_SEARCHED_ACTIONS).await.actions };
+    let (LiveActions { actions, .. }, calls) = tokio::join!(
+        live::search(site, |it| !is_call(it) && is_here(it), live::MAX_SEARCHED_ACTIONS),
+        calls::list(site, &state, is_here, live::MAX_SEARCHED_ACTIONS)
+    );
+    let ClusterState { nodes, external_workers, mut findings, .. } = state;
+    findings.retain(|finding| finding.nodes.iter().any(|it| it == name));
     if let Some(worker) = external_workers.into_iter().find(|worker| worker.name == name) {
-        return request.respond(
-            &WorkerView { worker, findings, actions: actions.await },
-            external_workers::draw,
-        );
+        let view = WorkerView { worker, findings, actions, calls };
+        return request.respond(&view, external_workers::draw);
     }
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| {
         let detail =
             format!("{name} has left the cluster or was never in it. /nodes lists the members.");
         Error::not_found("No such node", detail)
     })?;
-    request.respond(&NodeView { node, findings, actions: actions.await }, draw)
+    request.respond(&NodeView { node, findings, actions, calls }, draw)
+}
+
+/// The tables of calls and actions, or else the sentence `idle`.
+pub(super) fn in_progress(calls: &[LiveCall], actions: &[LiveAction], idle: &str) -> Markup {
+    html! {
+        @if !calls.is_empty() { (calls::table(calls)) }
+        @if !actions.is_empty() { (live::table(actions)) }
+        @if calls.is_empty() && actions.is_empty() { p.muted { (idle) } }
+    }
 }
 
 pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {
     let columns = [
         Column::main("Node"),
-        Column::text("Address").wide_only(),
-        Column::text("Version").wide_only(),
+        Column::text("Address"),
+        Column::text("Version"),
         Column::number("Busy slots"),
         Column::number("Disk cache"),
     ];
@@ -135,7 +147,7 @@ fn cache_size(node: &NodeSummary) -> Markup {
     quiet_link(&Url::new("/cache/evictions"), format::bytes(node.cache_bytes))
 }
 
-fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
+fn draw(NodeView { node, findings, actions, calls }: &NodeView) -> Page {
     let (tone, label) = health(node, findings);
     let limit =
         html! { @if node.cache_limit_bytes > 0 { "of " (format::bytes(node.cache_limit_bytes)) } };
@@ -160,6 +172,6 @@ fn draw(NodeView { node, findings, actions }: &NodeView) -> Page {
         .body(html! { div.stack { @for notice in notices::of_nodes(std::slice::from_ref(node), findings) { (notice) } } })
         .body(figures)
         .body(section("Details", details))
-        .body(section("In progress", live::table(actions).or(html! { p.muted { (idle) } })))
+        .body(section("In progress", in_progress(calls, actions, idle)))
         .live(true)
 }

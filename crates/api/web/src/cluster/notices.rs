@@ -60,7 +60,7 @@ pub(super) fn of_queue(state: &ClusterState) -> Vec<Notice> {
 /// A notice if the queue waits for an autoscaler (it is "asleep"), has no matching worker, or is
 /// slow.
 fn of_action_queue(queue: &ActionQueueSummary) -> Option<Notice> {
-    let actions = format::plural(queue.queued, "queued action");
+    let actions = format::plural(queue.queued, &format!("queued {}", queue.noun()));
     if queue.is_asleep {
         return Some(Notice {
             kind: "pool_asleep",
@@ -93,11 +93,12 @@ fn of_action_queue(queue: &ActionQueueSummary) -> Option<Notice> {
         kind: "long_wait",
         tone: Tone::Warn,
         title: format!(
-            "Actions have been waiting for up to {}",
+            "{} have been waiting for up to {}",
+            if queue.is_for_calls { "Calls" } else { "Actions" },
             format::millis(queue.oldest_wait_ms)
         ),
         detail: format!(
-            "{actions} for {}, on {}. More nodes would shorten the wait.",
+            "{actions} for {}, on workers with {}. More nodes would shorten the wait.",
             queue.name(),
             format::plural(queue.slots, "slot")
         ),

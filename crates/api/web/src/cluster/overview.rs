@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use bbb_html::{Figures, Page, Url, command, empty, format, section, section_with};
-use bbb_row_index::BuildFilter;
-use bbb_rows::{BuildStatus, Timestamp};
-use bbb_tracker::LiveAction;
+use bbb_row_index::{ActionTotals, BuildFilter};
+use bbb_tracker::{LiveAction, is_call};
 use maud::{Markup, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
+use super::calls::{self, LiveCall};
 use super::refused_actions::RefusalMemo;
 use super::state::{ClusterState, MAX_WAIT};
 use super::{external_workers, headlines, nodes, notices, suspects};
@@ -22,9 +22,6 @@ use crate::{connect, live, tokens, urls};
 
 /// The rows of each table. Each links to the whole list.
 const MAX_ROWS: usize = 8;
-/// The most builds that the figures of the last hour count.
-const MAX_COUNTED: usize = 1000;
-const HOUR_US: i64 = 3_600_000_000;
 
 #[derive(Serialize)]
 struct OverviewView {
@@ -35,6 +32,7 @@ struct OverviewView {
     #[serde(flatten)]
     state: ClusterState,
     actions: Vec<LiveAction>,
+    calls: Vec<LiveCall>,
     /// Null while the row index does not answer.
     history: Option<RecentBuilds>,
     has_bucket: bool,
@@ -51,13 +49,13 @@ struct RecentBuilds {
     latest: Vec<BuildListEntry>,
 }
 
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 struct LastHourTotals {
     builds: u64,
     failed: u64,
     cache_hits: u64,
     cache_misses: u64,
-    /// Whether the hour had more than `MAX_COUNTED` builds.
+    /// Whether the hour had more builds than are counted.
     truncated: bool,
 }
 
@@ -65,7 +63,7 @@ pub(super) async fn page(request: PageRequest, refused_actions: Arc<RefusalMemo>
     let site = &request.site;
     let (state, actions, history, refused, suspects) = tokio::join!(
         ClusterState::read(site),
-        live::list(site, MAX_ROWS),
+        live::search(site, |it| !is_call(it), MAX_ROWS),
         timeout(MAX_WAIT, history(site)),
         timeout(MAX_WAIT, refused_actions.notice(&site.index)),
         timeout(MAX_WAIT, suspects::notices(&site.index))
@@ -76,8 +74,9 @@ pub(super) async fn page(request: PageRequest, refused_actions: Arc<RefusalMemo>
         attention,
         notices: site.notices(),
         headlines: vec![headlines::of_cluster(&state)],
+        calls: calls::list(site, &state, |_| true, MAX_ROWS).await,
         state,
-        actions,
+        actions: actions.actions,
         history: history.ok().and_then(Result::ok),
         has_bucket: site.cluster.bucket().is_some(),
         bazelrc: connect::bazelrc(&request),
@@ -91,24 +90,22 @@ pub(super) async fn page(request: PageRequest, refused_actions: Arc<RefusalMemo>
 }
 
 async fn history(site: &Site) -> Result<RecentBuilds, bbb_row_index::Error> {
-    let since = Some(Timestamp(Timestamp::now().0 - HOUR_US));
-    let filter = BuildFilter { since, ..BuildFilter::default() };
-    let recent = site.index.builds(&filter, None, MAX_COUNTED).await?;
-    let mut last_hour =
-        LastHourTotals { truncated: recent.next.is_some(), ..LastHourTotals::default() };
-    for build in &recent.builds {
-        last_hour.builds += 1;
-        last_hour.failed += u64::from(build.row.status == BuildStatus::Failed);
-        last_hour.cache_hits += build.totals.hits;
-        last_hour.cache_misses += build.totals.misses();
-    }
+    let hour = site.index.last_hour().await?;
+    let last_hour = LastHourTotals {
+        builds: hour.builds(),
+        failed: hour.failed(),
+        cache_hits: hour.sum(|totals| totals.hits),
+        cache_misses: hour.sum(ActionTotals::misses),
+        truncated: hour.truncated,
+    };
     let latest = site.index.builds(&BuildFilter::default(), None, MAX_ROWS).await?.builds;
     Ok(RecentBuilds { last_hour, latest: latest.into_iter().map(Into::into).collect() })
 }
 
 fn draw(view: &OverviewView) -> Page {
     let state = &view.state;
-    let is_new = view.history.as_ref().is_some_and(|history| history.latest.is_empty());
+    let is_new = view.calls.is_empty()
+        && view.history.as_ref().is_some_and(|history| history.latest.is_empty());
     let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
     let workers = &state.external_workers[..state.external_workers.len().min(MAX_ROWS)];
     state.page("/").headlines(html! { @for notice in &view.attention { (notice) } }).body(html! {
@@ -118,8 +115,11 @@ fn draw(view: &OverviewView) -> Page {
             (figures(view))
             (section_with("Latest builds", html! { a href="/i" { "All builds" } }, latest(view)))
         }
+        @if !view.calls.is_empty() {
+            (section_with("Calls in progress", html! { a href="/queue" { "Whole queue" } }, calls::table(&view.calls)))
+        }
         @if !view.actions.is_empty() {
-            (section_with("In progress", html! { a href="/queue" { "Whole queue" } }, live::table(&view.actions)))
+            (section_with("Actions in progress", html! { a href="/queue" { "Whole queue" } }, live::table(&view.actions)))
         }
         (section_with("Nodes", html! { a href="/nodes" { "All nodes" } }, nodes))
         @if !workers.is_empty() {
@@ -131,7 +131,7 @@ fn draw(view: &OverviewView) -> Page {
                 details open[is_new] { summary { "Add more nodes" } div.stack { (more_nodes(view)) } }
             }
             @if let Some(line) = &view.worker_command {
-                details open[state.slots() == 0] { summary { "Add a worker" } div.stack { (add_worker(line)) } }
+                details open[state.work.slots == 0] { summary { "Add a worker" } div.stack { (add_worker(line)) } }
             }
         }
     })
@@ -139,24 +139,26 @@ fn draw(view: &OverviewView) -> Page {
 
 fn figures(view: &OverviewView) -> Figures {
     let state = &view.state;
-    let busy = state.busy_slots();
-    let slots = format::plural(state.slots(), "slot");
-    let preparing = state.running.saturating_sub(busy);
+    let work = state.work;
+    let slots = format::plural(work.slots, "slot");
+    let preparing = work.running_actions.saturating_sub(work.busy_slots);
     let slots = html! { "on " (quiet_link(&Url::new("/nodes"), slots)) @if preparing > 0 { ", " (format::count(preparing)) " more preparing" } };
-    let wait = match state.pools.iter().map(|pool| pool.oldest_wait_ms).max() {
-        Some(ms) if state.queued > 0 => format!("for up to {}", format::millis(ms)),
-        _ if state.scheduler_answers => "no wait".to_owned(),
-        _ => "not known".to_owned(),
+    let wait = match work.queued_actions {
+        _ if !state.scheduler_answers => "not known".to_owned(),
+        0 => "no wait".to_owned(),
+        _ => format!("for up to {}", format::millis(state.longest_action_wait_ms())),
     };
     let count = |stage, count| {
         let text = if state.scheduler_answers { format::count(count) } else { format::NONE.into() };
         quiet_link(&urls::queue(stage), text)
     };
-    let figures = Figures::new().figure("Running actions", count("running", busy), slots).figure(
-        "Queued actions",
-        count("queued", state.queued),
-        wait,
-    );
+    let mut figures = Figures::new()
+        .figure("Running actions", count("running", work.busy_slots), slots)
+        .figure("Queued actions", count("queued", work.queued_actions), wait);
+    if work.running_calls + work.queued_calls > 0 {
+        let queued = html! { (count("queued", work.queued_calls)) " queued" };
+        figures = figures.figure("Running calls", count("running", work.running_calls), queued);
+    }
     let Some(RecentBuilds { last_hour: hour, .. }) = &view.history else { return figures };
     let builds = format::count(hour.builds) + if hour.truncated { "+" } else { "" };
     let failed = format!("{} failed", format::count(hour.failed));
@@ -189,7 +191,7 @@ fn first_build(view: &OverviewView) -> Markup {
         p.muted { "Add these lines to your " code { ".bazelrc" } ". Bazel then prints a link to each build." }
         (command(&view.bazelrc))
         p.muted { "For Buck2, run " code { "buildbuildbuild setup buck2" } ". BuildStream, Pants, moon and reclient need only the first address." }
-        @if view.state.slots() == 0 && view.worker_command.is_none() {
+        @if view.state.work.slots == 0 && view.worker_command.is_none() {
             p.muted { "So far this is only a cache. To run actions too, start a node with " code { "--worker_slots=8" } "." }
         }
     }

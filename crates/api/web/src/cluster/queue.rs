@@ -1,16 +1,18 @@
-//! `/queue`: the scheduler's action queues, the running and queued actions, and why they wait.
+//! `/queue`: the scheduler's action queues, the running and queued actions and calls, and why they
+//! wait.
 //!
 //! The page and its JSON call the action queues "pools". The query parameter `pool` is coarser: it
 //! selects by the platform property `Pool` alone.
 
 use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_scheduler::{OperationState, Stage};
-use bbb_tracker::LiveAction;
+use bbb_tracker::{LiveAction, is_call};
 use maud::{Markup, html};
 use serde::Serialize;
 
+use super::calls::{self, LiveCall};
 use super::state::{ActionQueueSummary, ClusterState};
-use super::{headlines, notices};
+use super::{headlines, nodes, notices};
 use crate::error::Error;
 use crate::headline::{self, Headline};
 use crate::listings::{first_non_empty, quiet_link};
@@ -28,6 +30,7 @@ struct QueueView {
     #[serde(flatten)]
     state: ClusterState,
     actions: Vec<LiveAction>,
+    calls: Vec<LiveCall>,
     #[serde(rename = "conclusions")]
     headlines: Vec<Headline>,
 }
@@ -45,34 +48,35 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     };
     let (state, found) = tokio::join!(
         ClusterState::read(&request.site),
-        live::search(&request.site, wanted, MAX_ROWS)
+        live::search(&request.site, |it| !is_call(it) && wanted(it), MAX_ROWS)
     );
+    let calls = calls::list(&request.site, &state, wanted, MAX_ROWS).await;
     let headlines = headlines::of_queue(&state).into_iter().collect();
-    request.respond(&QueueView { state, actions: found.actions, headlines }, |view| {
+    request.respond(&QueueView { state, actions: found.actions, calls, headlines }, |view| {
         draw(&request, view, &stage)
     })
 }
 
 fn draw(
     request: &PageRequest,
-    QueueView { state, actions, headlines }: &QueueView,
+    QueueView { state, actions, calls, headlines }: &QueueView,
     stage: &str,
 ) -> Page {
     let title = request
         .url
         .get("pool")
-        .map_or("Actions".into(), |pool| format!("Actions of the pool {pool}"));
+        .map_or("In progress".into(), |pool| format!("In progress in the pool {pool}"));
     let page = state.page("/queue").headlines(headline::draw(request, headlines));
     page.headlines(html! { @for notice in notices::of_queue(state) { (notice) } }).body(html! {
-        @if state.running + state.queued > 0 {
-            (section("Pools", action_queues_table(&state.pools)))
+        @if state.work.running() + state.work.queued() > 0 {
+            @if !state.pools.is_empty() { (section("Pools", action_queues_table(&state.pools))) }
             (section_with(&title, stage_switch(stage), html! {
-                (live::table(actions).or(html! { p.muted { "There are none now." } }))
-                @if actions.len() == MAX_ROWS { p.muted { "These are the first " (MAX_ROWS) "." } }
+                (nodes::in_progress(calls, actions, "There are none now."))
+                @if calls.len().max(actions.len()) == MAX_ROWS { p.muted { "A table has only the first " (MAX_ROWS) "." } }
             }))
         } @else if state.scheduler_answers {
             (empty("Nothing to list", html! {
-                "Actions appear here as builds send them. Past queue times are under "
+                "Actions and calls appear here as clients send them. Past queue times are under "
                 a href="/capacity" { "Capacity" } "."
             }))
         }
@@ -93,8 +97,8 @@ fn actions_of(pool: &ActionQueueSummary, stage: &str) -> Url {
 fn action_queues_table(pools: &[ActionQueueSummary]) -> Table {
     let columns = [
         Column::main("Asks for"),
-        Column::number("Slots").wide_only(),
-        Column::number("On workers").wide_only(),
+        Column::number("Slots"),
+        Column::number("On workers"),
         Column::number("Queued"),
         Column::number("Longest wait"),
     ];
@@ -102,12 +106,13 @@ fn action_queues_table(pools: &[ActionQueueSummary]) -> Table {
     for pool in pools {
         let cause = match (pool.slots, pool.running) {
             (0, _) => "No worker offers this",
+            _ if pool.is_for_calls => "The matching workers have no free place for a call",
             (_, 0) => "The matching workers are busy with other pools",
             _ => "The matching workers are busy",
         };
         table.row(&[
-            &html! { a href=(actions_of(pool, "")) { (pool.name()) } @if pool.queued > 0 { span.sub { (cause) } } },
-            &quiet_link(&Url::new("/nodes"), format::count(pool.slots)),
+            &html! { a href=(actions_of(pool, "")) { (pool.name()) } @if pool.is_for_calls { " " span.muted { "for calls" } } @if pool.queued > 0 { span.sub { (cause) } } },
+            &quiet_link(&Url::new("/nodes"), if pool.is_for_calls { format::NONE.into() } else { format::count(pool.slots) }),
             &quiet_link(&actions_of(pool, "running"), format::count(pool.running)),
             &quiet_link(&actions_of(pool, "queued"), format::count(pool.queued)),
             &html! { @if pool.queued > 0 { (format::millis(pool.oldest_wait_ms)) } @else { (format::NONE) } },

@@ -5,7 +5,10 @@ use bbb_scheduler::{RunnerState, Snapshot};
 use maud::html;
 use serde::Serialize;
 
-use crate::{listings::quiet_link, urls};
+use crate::{
+    listings::{build_link, filter_link, quiet_link},
+    urls,
+};
 
 /// How many runners are listed.
 const MAX_RUNNERS: usize = 200;
@@ -27,9 +30,11 @@ pub struct RunnerSummary {
     pub held: bool,
     /// The memory of its processes.
     pub memory_bytes: u64,
+    /// The size of its folder after a call; 0 until that is measured.
+    pub disk_bytes: u64,
     /// When its latest call began.
     pub called_ms: u64,
-    /// The latest build of that call; empty if it has started none.
+    /// The latest build that this call has started, or else the call itself.
     pub invocation: String,
 }
 
@@ -46,6 +51,7 @@ impl RunnerSummary {
                 busy: runner.is_busy,
                 held: runner.is_held,
                 memory_bytes: runner.memory_bytes,
+                disk_bytes: runner.disk_bytes,
                 called_ms: runner.called_ms,
                 invocation: runner.invocation,
             };
@@ -55,41 +61,42 @@ impl RunnerSummary {
         all.truncate(MAX_RUNNERS);
         all
     }
+
+    /// Whether it is busy, held or idle, in words.
+    pub fn state(&self) -> &'static str {
+        match self {
+            Self { busy: true, .. } => "Busy",
+            Self { held: true, .. } => "Held for its job",
+            _ => "Idle",
+        }
+    }
 }
 
 pub(super) fn table(runners: &[RunnerSummary]) -> Table {
     let columns = [
         Column::main("Repository"),
-        Column::text("Worker").wide_only(),
+        Column::text("Owner"),
+        Column::text("Worker"),
         Column::text("State"),
-        Column::text("Latest call").wide_only(),
+        Column::text("Latest call"),
         Column::text("Build"),
-        Column::number("Memory").wide_only(),
+        Column::number("Memory"),
+        Column::number("Disk"),
     ];
     let mut table = Table::new("Runners", columns);
     for runner in runners {
         let image = runner.image.split('@').next().unwrap_or_default();
-        let details = [&*runner.identity, image].into_iter().filter(|it| !it.is_empty());
-        let build = html! {
-            @if runner.invocation.is_empty() {
-                (format::NONE)
-            } @else {
-                a href=(urls::build(&runner.invocation)) { (format::short(&runner.invocation)) }
-            }
-        };
+        let size =
+            |bytes, is_known| if is_known { format::bytes(bytes) } else { format::NONE.into() };
         table.row(&[
-            &html! { (runner.repository) span.sub { (Vec::from_iter(details).join(", ")) } },
+            &html! { (runner.repository) span.sub { (image) } },
+            &filter_link("identity", &runner.identity),
             &quiet_link(&urls::node(&runner.worker), &runner.worker),
-            &if runner.busy {
-                "Busy"
-            } else if runner.held {
-                "Held for its job"
-            } else {
-                "Idle"
-            },
+            &runner.state(),
             &format::time(runner.called_ms.cast_signed()),
-            &build,
-            &format::bytes(runner.memory_bytes),
+            &build_link(&runner.invocation),
+            &size(runner.memory_bytes, runner.memory_bytes > 0 || !runner.busy),
+            &size(runner.disk_bytes, runner.disk_bytes > 0),
         ]);
     }
     table

@@ -6,8 +6,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bbb_html::{Nav, Page, Tabs, Url, format};
-use bbb_scheduler::{QueueState, is_external};
-use serde::Serialize;
+use bbb_scheduler::{QueueState, WorkCounts, is_external};
+use serde::{Serialize, Serializer};
 use tokio::time::timeout;
 
 use super::{external_workers::ExternalWorker, runners::RunnerSummary};
@@ -27,11 +27,10 @@ pub(super) struct ClusterState {
     /// The front page's JSON lists these under `attention`.
     #[serde(skip)]
     pub(super) findings: Vec<Finding>,
-    /// If false, the following counts are not known.
+    /// If false, of the following counts only the slots are known.
     pub(super) scheduler_answers: bool,
-    /// Actions that workers have, including those that they prepare ahead of a free slot.
-    pub(super) running: u64,
-    pub(super) queued: u64,
+    #[serde(flatten, serialize_with = "serialize_work")]
+    pub(super) work: WorkCounts,
     /// The action queues. `pools` is their released JSON key.
     pub(super) pools: Vec<ActionQueueSummary>,
     /// The name of each quarantined worker, and the reason. The front page's JSON lists these under
@@ -40,11 +39,12 @@ pub(super) struct ClusterState {
     pub(super) quarantined_workers: Vec<(String, String)>,
 }
 
-/// One action queue: the unfinished actions that need the same kind of worker.
+/// One action queue: the unfinished actions, or the calls, that need the same kind of worker.
 #[derive(Default, Serialize)]
 pub(super) struct ActionQueueSummary {
     /// The platform properties and resources that they request, each as `name=value`.
     pub(super) asks_for: Vec<String>,
+    pub(super) is_for_calls: bool,
     pub(super) running: u64,
     pub(super) queued: u64,
     /// The slots of the workers that match; 0 if none does.
@@ -58,9 +58,11 @@ impl ClusterState {
     pub(super) async fn read(site: &Site) -> Self {
         let mut nodes = site.cluster.nodes();
         nodes.sort_by(|left, right| left.name.cmp(&right.name));
-        let findings = site.cluster.findings();
+        let mut findings = site.cluster.findings();
         let Ok(Ok(snapshot)) = timeout(MAX_WAIT, site.dispatch.snapshot()).await else {
-            return Self { nodes, findings, ..Self::default() };
+            let slots = nodes.iter().map(|node| u64::from(node.slots)).sum();
+            let work = WorkCounts { slots, ..WorkCounts::default() };
+            return Self { nodes, findings, work, ..Self::default() };
         };
         // The scheduler's numbers are newer than those that the nodes reported.
         let workers: HashMap<_, _> =
@@ -74,6 +76,9 @@ impl ClusterState {
             .workers
             .iter()
             .filter_map(|it| Some((it.offer.name.clone(), it.quarantine_reason.clone()?)));
+        for finding in findings.iter_mut().filter(|finding| finding.kind == "worker_out") {
+            finding.nodes = quarantined_workers.clone().map(|(name, _)| name).collect();
+        }
         let mut pools: Vec<_> = snapshot.queues.iter().map(ActionQueueSummary::from).collect();
         pools.sort_by_key(|queue| (queue.slots > 0, Reverse(queue.queued)));
         pools.truncate(MAX_ACTION_QUEUES);
@@ -84,22 +89,15 @@ impl ClusterState {
             runners: RunnerSummary::all(&snapshot),
             findings,
             scheduler_answers: true,
-            running: snapshot.executing as u64,
-            queued: snapshot.queued as u64,
+            work: snapshot.counts(),
             pools,
             quarantined_workers: quarantined_workers.collect(),
         }
     }
 
-    /// The slots of all workers.
-    pub(super) fn slots(&self) -> u64 {
-        let external = self.external_workers.iter().map(|worker| worker.slots);
-        self.nodes.iter().map(|node| node.slots).chain(external).map(u64::from).sum()
-    }
-
-    pub(super) fn busy_slots(&self) -> u64 {
-        let external = self.external_workers.iter().map(|worker| worker.busy_slots);
-        self.nodes.iter().map(|node| node.busy_slots).chain(external).map(u64::from).sum()
+    pub(super) fn longest_action_wait_ms(&self) -> u64 {
+        let of_actions = self.pools.iter().filter(|pool| !pool.is_for_calls);
+        of_actions.map(|pool| pool.oldest_wait_ms).max().unwrap_or(0)
     }
 
     /// An empty page whose current tab is the one at `current`.
@@ -107,7 +105,7 @@ impl ClusterState {
         let mut tabs = Tabs::new();
         for (label, count, path) in [
             ("Overview", 0, "/"),
-            ("Queue", self.running + self.queued, "/queue"),
+            ("Queue", self.work.running() + self.work.queued(), "/queue"),
             ("Nodes", self.nodes.len() as u64, "/nodes"),
         ] {
             tabs = tabs.counted(label, count, &Url::new(path), path == current);
@@ -116,7 +114,21 @@ impl ClusterState {
     }
 }
 
+/// `running` and `queued` include the calls.
+fn serialize_work<S: Serializer>(work: &WorkCounts, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map([
+        ("running", work.running()),
+        ("queued", work.queued()),
+        ("running_calls", work.running_calls),
+        ("queued_calls", work.queued_calls),
+    ])
+}
+
 impl ActionQueueSummary {
+    pub(super) fn noun(&self) -> &'static str {
+        if self.is_for_calls { "call" } else { "action" }
+    }
+
     pub(super) fn name(&self) -> String {
         if self.asks_for.is_empty() { "any worker".to_owned() } else { self.asks_for.join(", ") }
     }
@@ -135,6 +147,7 @@ impl From<&QueueState> for ActionQueueSummary {
         }
         Self {
             asks_for,
+            is_for_calls: queue.is_for_calls,
             running: queue.executing as u64,
             queued: queue.queued as u64,
             slots: queue.slots,

@@ -15,10 +15,10 @@ pub(crate) fn actions_table(request: &PageRequest, rows: &[AllColumns<ActionRow>
     let columns = [
         Column::main("Action"),
         Column::text("Result"),
-        Column::text("Why not cached").wide_only(),
-        Column::text("Build").wide_only(),
-        Column::text("Worker").wide_only(),
-        Column::number("Run time").wide_only(),
+        Column::text("Why not cached"),
+        Column::text("Build"),
+        Column::text("Worker"),
+        Column::number("Run time"),
         Column::number("When"),
     ];
     let mut table = Table::new("Actions", columns);

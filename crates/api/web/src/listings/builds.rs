@@ -84,6 +84,13 @@ impl BuildListEntry {
         parts.collect::<Vec<_>>().join(", ")
     }
 
+    /// Whether this is a call, and its command has started `build`.
+    fn has_started(&self, build: &Self) -> bool {
+        self.tool == CALL_TOOL
+            && build.tool != CALL_TOOL
+            && (&build.build_id, &build.identity) == (&self.id, &self.identity)
+    }
+
     fn title(&self) -> String {
         if self.command.is_empty() {
             format!("{} {}", first_non_empty([&self.tool, "Build"]), format::short(&self.id))
@@ -98,9 +105,9 @@ impl BuildListEntry {
 pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
     let columns = [
         Column::main("Build"),
-        Column::text("User").wide_only(),
-        Column::text("Branch").wide_only(),
-        Column::number("Cache hits").wide_only(),
+        Column::text("User"),
+        Column::text("Branch"),
+        Column::number("Cache hits"),
         Column::number("Duration"),
         Column::number("Started"),
     ];
@@ -111,6 +118,9 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
             (status_icon(tone, label)) a href=(build.url) { (build.title()) }
             @if build.tests_failed > 0 {
                 span.sub { a.quiet href=(build.url.join("tests")) { (build.failed_tests()) } }
+            }
+            @if let Some(call) = builds.iter().find(|call| call.has_started(build)) {
+                span.sub { "Started by the call " a.quiet href=(call.url) { (format::short(&call.id)) } }
             }
             @if build.status == BuildStatus::Retried { span.sub { "Repeated by Bazel" } }
         };
@@ -131,7 +141,7 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
             &html! {
                 (filter_link("user", &build.user))
                 @if !build.identity.is_empty() {
-                    span.sub title=(build.identity) { "Verified as " (format::clip(&build.identity, 28)) }
+                    span.sub title=(build.identity) { "Verified as " (filter_link("identity", &build.identity)) }
                 }
             },
             &branch,
@@ -143,7 +153,8 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
     table
 }
 
-fn filter_link(name: &str, value: &str) -> Markup {
+/// A value as a link to the builds that have it.
+pub(crate) fn filter_link(name: &str, value: &str) -> Markup {
     if value.is_empty() {
         return html! { span.muted { (format::NONE) } };
     }

@@ -251,8 +251,8 @@ fn draw(request: &PageRequest, view: &CaseHistory) -> Page {
 fn table(runs: &[CaseResult]) -> Table {
     let columns = [
         Column::main("Result"),
-        Column::text("Build").wide_only(),
-        Column::text("Branch").wide_only(),
+        Column::text("Build"),
+        Column::text("Branch"),
         Column::number("Duration"),
         Column::number("When"),
     ];

@@ -96,7 +96,7 @@ pub(super) fn table(inputs: &[UnreadInput]) -> Table {
     let columns = [
         Column::prose("Input that changed and was not read"),
         Column::number("Reruns"),
-        Column::number("Their run time").wide_only(),
+        Column::number("Their run time"),
         Column::number("Reuses"),
     ];
     let mut table = Table::new("Unread inputs", columns);

@@ -41,10 +41,17 @@ pub(super) fn add(
 }
 
 fn scheduler(scrape: &mut Scrape, snapshot: &Snapshot) {
-    let help = "Operations that no worker has taken yet. Scheduling node only.";
-    scrape.gauge("buildbuildbuild_queued_operations", help, snapshot.queued as f64);
-    let help = "Operations leased to workers. Scheduling node only.";
-    scrape.gauge("buildbuildbuild_executing_operations", help, snapshot.executing as f64);
+    let work = snapshot.counts();
+    let help = "Actions and calls that no worker has taken yet. Scheduling node only.";
+    scrape.gauge("buildbuildbuild_queued_operations", help, work.queued() as f64);
+    let help = "Actions and calls leased to workers. Scheduling node only.";
+    scrape.gauge("buildbuildbuild_executing_operations", help, work.running() as f64);
+    scrape.gauges(
+        "bbb_calls",
+        "Calls of run that are running or queued. They take no slot. Scheduling node only.",
+        ["state"],
+        [(["running"], work.running_calls as f64), (["queued"], work.queued_calls as f64)],
+    );
     let help = "Tasks leased to workers. Scheduling node only.";
     scrape.counter("buildbuildbuild_granted_total", help, snapshot.granted as f64);
     let help = "Total queue time of the leased tasks. Scheduling node only.";
@@ -67,7 +74,7 @@ fn queues(scrape: &mut Scrape, snapshot: &Snapshot) {
     let mut by_name = Vec::from_iter(pool_loads(snapshot));
     by_name.sort_by_key(|(_, load)| Reverse(load.queued));
     let queued = by_name.iter().take(MAX_POOLS).map(|(name, load)| ([*name], load.queued as f64));
-    let help = "Actions that wait for a slot, also at a worker: queued of /api/v1/scale. Scheduling node only.";
+    let help = "Actions that wait for a slot, also at a worker, and queued calls: queued of /api/v1/scale. Scheduling node only.";
     // Samples with equal labels are summed, so the zero only makes sure that the default pool has a
     // series.
     scrape.gauges("bbb_queue_actions", help, ["pool"], queued.chain([([""], 0.0)]));
@@ -91,7 +98,7 @@ fn longest(queues: &[QueueState]) -> Vec<(String, QueueState)> {
     for queue in queues {
         let add = |sum: &mut QueueState| {
             sum.queued += queue.queued;
-            sum.slots += queue.slots;
+            sum.slots = sum.slots.max(queue.slots);
             sum.oldest_wait = sum.oldest_wait.max(queue.oldest_wait);
         };
         merged.entry(requirements(queue)).and_modify(add).or_insert_with(|| queue.clone());

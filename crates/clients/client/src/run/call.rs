@@ -54,6 +54,9 @@ const MAX_SILENCE: Duration = Duration::from_secs(45);
 /// After Ctrl-C, the worker gives the command 10 s to end.
 const INTERRUPT_WAIT: Duration = Duration::from_secs(15);
 
+/// How long the report of a failure may delay the exit.
+const REPORT_WAIT: Duration = Duration::from_secs(5);
+
 /// A call that is queued for this long says so.
 const QUIET_WAIT: Duration = Duration::from_secs(3);
 
@@ -80,8 +83,8 @@ pub(super) struct Call<'a> {
 
 /// How a call has ended, if not by a failure of ours.
 pub(super) enum Ended {
-    /// The command's result, and the worker's message.
-    Exited(Box<reapi::ActionResult>, String),
+    /// The command has run to its end.
+    Exited(Box<Exited>),
     /// This process got the signal with this number, or its output was closed.
     Interrupted(i32),
     /// The cluster has interrupted the command at its timeout.
@@ -90,6 +93,15 @@ pub(super) enum Ended {
     MissingInputs(String),
     /// The command did not start, because a node is stopping or cannot be reached.
     NotStarted(String),
+}
+
+/// A call whose command has run to its end.
+pub(super) struct Exited {
+    pub(super) result: reapi::ActionResult,
+    /// What the worker says of the result.
+    pub(super) message: String,
+    /// The name of the call's operation.
+    pub(super) operation: String,
 }
 
 /// Prints each byte of the command's stdout and stderr once.
@@ -203,7 +215,26 @@ async fn execute(
     if response.result.is_some() && !has_logs {
         on_start();
     }
-    printer.finish(cas, response).await
+    let has_failed = response.status.as_ref().is_some_and(|status| status.code != Code::Ok as i32);
+    let ended = printer.finish(cas, response, &name).await;
+    if has_failed { ended } else { or_report_failure(&cas.connection, &name, ended).await }
+}
+
+/// Returns the `result` of a step that follows the command. If that step has failed, cancels the
+/// ended operation, by which the cluster learns that the call has failed.
+pub(super) async fn or_report_failure<T>(
+    connection: &Connection,
+    operation: &str,
+    result: anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    if result.is_err()
+        && !matches!(timeout(REPORT_WAIT, cancel(connection, operation)).await, Ok(Ok(())))
+    {
+        warn(
+            "the cluster was not told of this failure, so the call's page has the verdict of its command",
+        );
+    }
+    result
 }
 
 /// Sends `Execute`, and returns the operation's first state and its later ones. The inner error
@@ -328,6 +359,7 @@ impl Printer {
         &self,
         cas: &RemoteCas,
         response: reapi::ExecuteResponse,
+        operation: &str,
     ) -> anyhow::Result<Ended> {
         let reapi::ExecuteResponse { result, status, message, .. } = response;
         let streams = result.iter().flat_map(|it| {
@@ -354,7 +386,8 @@ impl Printer {
         let status = status.unwrap_or_default();
         match Code::from(status.code) {
             Code::Ok => {
-                Ok(Ended::Exited(Box::new(result.context("the response has no result")?), message))
+                let result = result.context("the response has no result")?;
+                Ok(Ended::Exited(Box::new(Exited { result, message, operation: operation.into() })))
             }
             Code::FailedPrecondition if result.is_none() && !status.details.is_empty() => {
                 Ok(Ended::MissingInputs(status.message))

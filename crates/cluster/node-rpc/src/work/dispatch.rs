@@ -211,10 +211,10 @@ impl Dispatch for ClusterDispatch {
         held_tasks: Vec<HeldTask>,
     ) -> Result<WorkerConnection, DispatchError> {
         let scheduler = self.leader();
-        let slots = offer.slots;
         // Only this node's own worker counts towards its load.
         let busy_slots =
             if is_external(&offer.name) { Arc::default() } else { Arc::clone(&self.busy_slots) };
+        let busy = relay::BusySlots::new(offer.slots, &held_tasks, busy_slots);
         let existing_tasks = u32::try_from(held_tasks.len()).unwrap_or(u32::MAX);
         let max_leases = offer.max_leases().saturating_add(existing_tasks);
         let opening = async {
@@ -234,7 +234,6 @@ impl Dispatch for ClusterDispatch {
         let (connection, local_end) = WorkerConnection::pair(max_leases);
         let scheduler_changed = relay::scheduler_changed(self.view.clone(), scheduler);
         let stop = self.tasks.stop();
-        let busy = relay::BusySlots::new(slots, busy_slots);
         let forward = relay::forward(local_end, remote_end, busy);
         self.tasks.spawn("worker stream", relay::forward_until(forward, stop, scheduler_changed));
         Ok(connection)

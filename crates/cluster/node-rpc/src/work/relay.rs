@@ -12,7 +12,7 @@ use std::{
 
 use bbb_lifecycle::Stop;
 use bbb_membership::{ClusterView, MemberId};
-use bbb_scheduler::{FromWorker, Lease, SchedulerEnd, ToWorker};
+use bbb_scheduler::{FromWorker, HeldTask, Lease, OperationId, SchedulerEnd, ToWorker};
 use tokio::sync::watch;
 
 use super::StreamEnds;
@@ -22,29 +22,41 @@ use super::StreamEnds;
 pub(super) struct BusySlots {
     slots: u32,
     leases: HashSet<Lease>,
+    /// The leases of calls, which take no slot.
+    calls: HashSet<Lease>,
+    /// The calls that the worker had when it attached.
+    held_calls: HashSet<OperationId>,
     published: Arc<AtomicU32>,
 }
 
 impl BusySlots {
-    pub(super) fn new(slots: u32, published: Arc<AtomicU32>) -> Self {
-        Self { slots, leases: HashSet::new(), published }
+    pub(super) fn new(slots: u32, held_tasks: &[HeldTask], published: Arc<AtomicU32>) -> Self {
+        let calls = held_tasks.iter().filter(|held| held.task.submission.is_call());
+        let held_calls = calls.map(|held| held.task.operation).collect();
+        Self { slots, leases: HashSet::new(), calls: HashSet::new(), held_calls, published }
     }
 
     fn record_order(&mut self, order: &ToWorker) {
-        if let ToWorker::Run(lease, _) | ToWorker::Keep(lease, _) = order {
-            self.leases.insert(*lease);
-            self.publish();
-        }
+        let (lease, is_call) = match order {
+            ToWorker::Run(lease, task) => (*lease, task.submission.is_call()),
+            ToWorker::Keep(lease, operation) => (*lease, self.held_calls.remove(operation)),
+            _ => return,
+        };
+        if is_call { &mut self.calls } else { &mut self.leases }.insert(lease);
+        self.publish();
     }
 
     /// A lease stops counting when it ends, and while its task waits for an image (`AwaitsImage`
     /// with `true`), because that wait takes no slot.
     fn record_report(&mut self, report: &FromWorker) {
         match report {
-            FromWorker::Done(lease, _)
-            | FromWorker::Returned(lease)
-            | FromWorker::AwaitsImage(lease, true) => self.leases.remove(lease),
-            FromWorker::AwaitsImage(lease, false) => self.leases.insert(*lease),
+            FromWorker::Done(lease, _) | FromWorker::Returned(lease) => {
+                self.leases.remove(lease) || self.calls.remove(lease)
+            }
+            FromWorker::AwaitsImage(lease, true) => self.leases.remove(lease),
+            FromWorker::AwaitsImage(lease, false) if !self.calls.contains(lease) => {
+                self.leases.insert(*lease)
+            }
             _ => return,
         };
         self.publish();
@@ -130,12 +142,41 @@ pub(super) async fn scheduler_changed(
 
 #[cfg(test)]
 mod tests {
-    use std::{future, time::Duration};
+    use std::{
+        future,
+        time::{Duration, SystemTime},
+    };
 
+    use bbb_digest::{Digest, Function};
     use bbb_lifecycle::TaskGroup;
-    use bbb_scheduler::WorkerConnection;
+    use bbb_scheduler::{
+        ActionKey, AttemptId, HeldTaskState, Progress, Submission, SubmissionKind, Task,
+        WorkerConnection,
+    };
 
     use super::*;
+
+    #[test]
+    fn calls_take_no_slot_even_after_a_failover() {
+        let task = |kind| {
+            let key = ActionKey::new(Default::default(), Digest::empty(Function::Sha256));
+            Task {
+                operation: OperationId(1),
+                submission: Submission { kind, ..Submission::of(key) },
+                queued_at: SystemTime::UNIX_EPOCH,
+                attempt: 1,
+                attempt_id: AttemptId(1),
+            }
+        };
+        let call = task(SubmissionKind::Call(Arc::default()));
+        let held = HeldTask { task: call.clone(), state: HeldTaskState::Held(Progress::Running) };
+        let mut busy = BusySlots::new(4, &[held], Arc::default());
+        busy.record_order(&ToWorker::Keep(Lease(1), call.operation));
+        busy.record_order(&ToWorker::Run(Lease(2), Box::new(call)));
+        busy.record_order(&ToWorker::Run(Lease(3), Box::new(task(SubmissionKind::Action))));
+        busy.record_report(&FromWorker::AwaitsImage(Lease(2), false));
+        assert_eq!(busy.published.load(Ordering::Relaxed), 1);
+    }
 
     #[tokio::test]
     async fn final_reports_are_relayed_during_shutdown() {
@@ -147,7 +188,7 @@ mod tests {
             assert!(link.report(FromWorker::Returned(Lease(lease))));
         }
         drop(link);
-        let forward = forward(local_end, remote_end, BusySlots::new(1, Arc::default()));
+        let forward = forward(local_end, remote_end, BusySlots::new(1, &[], Arc::default()));
         forward_until(forward, group.stop(), future::pending()).await;
         for lease in 1..=2 {
             assert_eq!(scheduler.from.recv().await, Some(FromWorker::Returned(Lease(lease))));

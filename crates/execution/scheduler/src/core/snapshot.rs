@@ -43,8 +43,8 @@ impl Core {
         }
     }
 
-    /// One summary for each requirement and demand. Queues that differ only in the scheduler's own
-    /// preferences are merged.
+    /// One summary for each requirement and demand, of actions and of calls. Queues that differ
+    /// only in the scheduler's own preferences are merged.
     fn queue_states(&self, now: Now) -> Vec<QueueState> {
         let mut states = Vec::new();
         let mut indexes = HashMap::new();
@@ -56,11 +56,12 @@ impl Core {
             }
         }
         for (id, queue) in self.queues.iter().filter(|(_, queue)| queue.operations > queue.parked) {
-            let QueueKey { requirement, demand, .. } = &queue.key;
-            let index = *indexes.entry((requirement, demand)).or_insert_with(|| {
+            let QueueKey { requirement, demand, is_for_calls, .. } = &queue.key;
+            let index = *indexes.entry((requirement, demand, is_for_calls)).or_insert_with(|| {
                 states.push(QueueState {
                     requirement: requirement.clone(),
                     demand: *demand,
+                    is_for_calls: *is_for_calls,
                     ..QueueState::default()
                 });
                 states.len() - 1

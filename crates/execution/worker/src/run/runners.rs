@@ -12,7 +12,11 @@ mod pool;
 mod runner;
 mod sandbox;
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
@@ -22,6 +26,7 @@ use bbb_scheduler::RunnerState;
 use futures::{future::join_all, stream::BoxStream};
 use tokio::{net::TcpStream, time};
 
+use self::runner::Runner;
 pub(crate) use self::{
     call::{Call, EndedCall},
     pool::Pool,
@@ -118,9 +123,10 @@ impl Runners {
                 space.folder.space_claim().release_all().await;
             }
             for space in unmeasured {
-                if !space.account(&*self.store).await
-                    && self.pool.remove_idle(|runner| Arc::ptr_eq(&runner.space, &space)).is_some()
-                {
+                let has_it = |runner: &Runner| Arc::ptr_eq(&runner.space, &space);
+                if space.account(&*self.store).await {
+                    self.pool.set_disk_bytes(has_it, space.counted_bytes.load(Ordering::Relaxed));
+                } else if self.pool.remove_idle(has_it).is_some() {
                     tracing::info!("Ended a runner for which --cache_size has no room");
                 }
             }

@@ -6,7 +6,7 @@
 //! [`Targets::list`] adds the details of the events for which the `Build` has memory.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     hash::{BuildHasher as _, RandomState},
     num::NonZeroU32,
 };
@@ -34,6 +34,8 @@ pub(super) struct Targets {
     targets: HashMap<u64, TargetState>,
     /// By label and configuration. The configuration of a test that is only announced is empty.
     tests: HashMap<u64, TestState>,
+    /// The labels of the actions that have failed.
+    with_failed_action: HashSet<u64>,
     hasher: RandomState,
     /// By label. A test that is only built has a timeout, but no entry.
     timeouts_ms: HashMap<String, u64>,
@@ -74,7 +76,7 @@ impl Targets {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        (self.targets.len() + self.tests.len()) * ENTRY_BYTES
+        self.entries() * ENTRY_BYTES
     }
 
     /// Updates the counts of `build`, and the statuses of the entries that it already lists.
@@ -96,7 +98,18 @@ impl Targets {
                 return self.end_target(build, id, convert::target_status(completed.success));
             }
             (Payload::Aborted(aborted), Kind::TargetConfigured(id) | Kind::TargetCompleted(id)) => {
-                return self.end_target(build, id, aborted_status(aborted.reason()));
+                // Without --keep_going, Bazel fails the first target that needs a failed action. It
+                // aborts all others, even the one that owns the action.
+                let has_failed = self.with_failed_action.contains(&self.key(&id.label, &id.aspect));
+                let status = if has_failed {
+                    TargetStatus::Failed
+                } else {
+                    aborted_status(aborted.reason())
+                };
+                return self.end_target(build, id, status);
+            }
+            (Payload::Action(action), Kind::Action(id)) if !action.success && !self.is_full() => {
+                self.with_failed_action.insert(self.key(&id.label, ""));
             }
             (Payload::TestResult(_), Kind::TestResult(id)) => {
                 self.update_test(build, &id.label, id.configuration.as_ref(), started);
@@ -149,8 +162,12 @@ impl Targets {
         }
     }
 
+    fn entries(&self) -> usize {
+        self.targets.len() + self.tests.len() + self.with_failed_action.len()
+    }
+
     fn is_full(&self) -> bool {
-        self.targets.len() + self.tests.len() >= MAX_ENTRIES
+        self.entries() >= MAX_ENTRIES
     }
 
     fn runs_as_test(&self, id: &TargetId, target: &proto::TargetConfigured) -> bool {
@@ -449,6 +466,31 @@ mod tests {
                 prop_assert!(whole.tests.iter().any(|it| entry(it) == entry(test)));
             }
         }
+    }
+
+    #[test]
+    fn an_aborted_target_has_failed_if_one_of_its_actions_has() {
+        let target = |label: &str| {
+            Kind::TargetCompleted(TargetId { label: label.into(), ..Default::default() })
+        };
+        let action = |label: &str, success| {
+            let id = proto::ActionId { label: label.into(), ..Default::default() };
+            (
+                Kind::Action(id),
+                Payload::Action(proto::ActionExecuted { success, ..Default::default() }),
+            )
+        };
+        let aborted = || Payload::Aborted(proto::Aborted::default());
+        let events = [
+            action("broken", false),
+            action("other", true),
+            (target("user"), Payload::Completed(proto::TargetComplete::default())),
+            (target("broken"), aborted()),
+            (target("other"), aborted()),
+        ];
+        let build = fold(events.into_iter().map(|event| (event, true)));
+        let statuses = Vec::from_iter(build.targets.iter().map(|it| it.status));
+        assert_eq!(statuses, [TargetStatus::Failed, TargetStatus::Failed, TargetStatus::Skipped]);
     }
 
     #[test]

@@ -39,7 +39,9 @@ impl InvocationSummary {
     }
 
     pub(crate) fn of_action(action: &ActionRow) -> Self {
+        let has_passed = action.is_call() && action.exit_code == Some(0) && !action.failed();
         let row = InvocationRow {
+            status: if has_passed { BuildStatus::Passed } else { BuildStatus::Unknown },
             ts: action.ts,
             started: action.started(),
             instance: action.instance.clone(),

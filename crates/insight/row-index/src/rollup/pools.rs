@@ -38,6 +38,23 @@ mergeable! {
     }
 }
 
+mergeable! {
+    /// The calls of `run` in one pool. They take no slot.
+    CallLoad {
+        /// How long each has waited for a place at a worker.
+        pub queue_ms: Histogram,
+        /// The run time of their commands.
+        pub run_us: u64,
+    }
+}
+
+impl CallLoad {
+    pub(super) fn add(&mut self, row: &ActionRow) {
+        self.queue_ms.add(row.queue_us.min(MAX_DURATION_US) / 1000);
+        self.run_us.merge(&row.exec_us.min(MAX_DURATION_US));
+    }
+}
+
 impl PoolLoad {
     pub(super) fn add_action(&mut self, row: &ActionRow) {
         let arrival = arrival_us(row);

@@ -19,6 +19,8 @@ mergeable! {
         pub ran: u64,
         /// Run time on the cluster's workers.
         pub slot_us: u64,
+        /// Run time of the calls of `run`, which take no slot and count as no action.
+        pub call_us: u64,
         /// Time in the queue.
         pub queue_us: u64,
         /// Time spent fetching inputs.
@@ -46,6 +48,16 @@ mergeable! {
 }
 
 impl Usage {
+    pub(super) fn of_call(row: &ActionRow) -> Self {
+        Self {
+            call_us: row.exec_us.min(MAX_DURATION_US),
+            output_bytes: row.output_bytes,
+            written_bytes: row.output_bytes,
+            written_entries: row.output_files,
+            ..Self::default()
+        }
+    }
+
     /// The number of cache misses.
     pub fn misses(&self) -> u64 {
         bbb_rows::misses(self.failed_lookups.saturating_sub(self.reuse.served.count), self.ran)

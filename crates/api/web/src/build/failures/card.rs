@@ -25,7 +25,7 @@ pub(in crate::build) fn draw(request: &PageRequest, failures: &Paged<Failure>) -
 impl Failure {
     /// The title of a failure that belongs to no target.
     pub(in crate::build) fn general_title(&self) -> &'static str {
-        if self.kind == "call" { "The command failed" } else { "The build failed" }
+        if self.kind == "call" { "The call failed" } else { "The build failed" }
     }
 
     /// Whether a failed case has a message, which then takes the place of the test's log.

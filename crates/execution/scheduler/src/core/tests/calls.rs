@@ -86,6 +86,21 @@ fn with_waiting_step() -> (World, [WorkerId; 2], OperationId) {
 }
 
 #[test]
+fn calls_are_counted_apart_from_actions() {
+    let (mut world, ..) = with_waiting_step();
+    world.submit(submission(1, 0, 0)).unwrap();
+    let expected = crate::WorkCounts {
+        slots: 2,
+        busy_slots: 1,
+        running_actions: 1,
+        queued_actions: 0,
+        running_calls: 2,
+        queued_calls: 1,
+    };
+    assert_eq!(world.core.snapshot(world.now()).counts(), expected);
+}
+
+#[test]
 fn calls_have_places_of_their_own_and_leave_the_slot_to_actions() {
     let mut world = World::new(Limits::default());
     world.join(/* slots */ 0, 0);

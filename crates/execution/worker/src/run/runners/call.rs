@@ -139,6 +139,7 @@ impl Call {
             identity: submission.description.identity.clone(),
             repository: repository[..repository.floor_char_boundary(MAX_NAME_BYTES)].to_owned(),
             image: image.map(|image| image.digest_reference.clone()).unwrap_or_default(),
+            invocation: submission.invocation.to_string(),
             ..RunnerState::default()
         };
         let secrets = submission.secrets.expose().iter().cloned().collect();

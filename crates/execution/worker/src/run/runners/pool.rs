@@ -162,6 +162,15 @@ impl<R> Pool<R> {
         lock(&self.entries).iter().filter_map(|entry| of(&entry.idle.as_ref()?.0)).collect()
     }
 
+    /// Notes the size of the idle runner that `is_meant` accepts, for lists.
+    pub(super) fn set_disk_bytes(&self, is_meant: impl Fn(&R) -> bool, bytes: u64) {
+        for entry in lock(&self.entries).iter_mut() {
+            if entry.idle.as_ref().is_some_and(|(runner, _)| is_meant(runner)) {
+                entry.state.disk_bytes = bytes;
+            }
+        }
+    }
+
     /// Removes the idle runner that `is_meant` accepts.
     pub(super) fn remove_idle(&self, is_meant: impl Fn(&R) -> bool) -> Option<R> {
         let mut entries = lock(&self.entries);
@@ -250,6 +259,7 @@ impl<R> Entry<R> {
     /// Takes over the runner of `warm`, and what the calls before this one have done to it.
     fn follow(&mut self, warm: Self, is_own: bool, wanted: &Wanted<'_>) -> Found<R> {
         self.state.memory_bytes = warm.state.memory_bytes;
+        self.state.disk_bytes = warm.state.disk_bytes;
         let Some((runner, _)) = warm.idle else { return Found::Nothing };
         let Some(mut claim) = warm.job.filter(|_| is_own) else {
             return Found::OfAnotherJob(runner);

@@ -1,0 +1,60 @@
+//! The builds of the last hour, which the web UI's overview and `status` both count.
+
+use std::collections::HashSet;
+
+use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
+
+use crate::{ActionTotals, Build, BuildFilter, Result, RowIndex, rollup::HOUR_US};
+
+/// The most builds that are read.
+const MAX_BUILDS: usize = 1000;
+
+/// The builds that have started in the last hour.
+#[derive(Debug)]
+pub struct LastHour {
+    /// The latest first, each with whether it counts as a build. One that a listed call of `run`
+    /// has started does not, because the call stands for it.
+    pub listed: Vec<(Build, bool)>,
+    /// Whether the hour had more builds than were read.
+    pub truncated: bool,
+}
+
+impl RowIndex {
+    /// Reads the builds of the last hour.
+    pub async fn last_hour(&self) -> Result<LastHour> {
+        let since = Some(Timestamp(Timestamp::now().0 - HOUR_US.cast_signed()));
+        let filter = BuildFilter { since, ..BuildFilter::default() };
+        let page = self.builds(&filter, None, MAX_BUILDS).await?;
+        let rows = page.builds.iter().map(|build| &build.row);
+        // Anybody can name a build id, so the identity must be the call's.
+        let calls = rows.clone().filter(|row| row.tool == CALL_TOOL);
+        let calls: HashSet<_> = calls.map(|call| (&call.invocation, &call.identity)).collect();
+        let counts =
+            Vec::from_iter(rows.map(|row| {
+                row.tool == CALL_TOOL || !calls.contains(&(&row.build_id, &row.identity))
+            }));
+        let listed = page.builds.into_iter().zip(counts).collect();
+        Ok(LastHour { listed, truncated: page.next.is_some() })
+    }
+}
+
+impl LastHour {
+    /// The number of builds.
+    pub fn builds(&self) -> u64 {
+        self.counted().count() as u64
+    }
+
+    /// How many of them have failed.
+    pub fn failed(&self) -> u64 {
+        self.counted().filter(|build| build.row.status == BuildStatus::Failed).count() as u64
+    }
+
+    /// The sum of a value over the actions of all builds.
+    pub fn sum(&self, value: fn(&ActionTotals) -> u64) -> u64 {
+        self.listed.iter().map(|(build, _)| value(&build.totals)).sum()
+    }
+
+    fn counted(&self) -> impl Iterator<Item = &Build> {
+        self.listed.iter().filter(|(_, counts)| *counts).map(|(build, _)| build)
+    }
+}

@@ -1,0 +1,47 @@
+//! How the index counts the calls of `run`.
+
+use bbb_rows::{ActionRow, BuildStatus, CALL_TOOL, InvocationRow, Outcome, Timestamp};
+
+use super::rig::*;
+
+fn call(id: &str, exit_code: i64) -> ActionRow {
+    ActionRow { tool: CALL_TOOL.into(), exit_code: Some(exit_code), ..action(id, 1) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_is_no_miss_and_fails_with_its_command_or_after_it() {
+    let rig = Rig::new();
+    let late_failure =
+        ActionRow { outcome: Outcome::Unknown, exit_code: None, status: 10, ..call("late", 0) };
+    // Release 0.6.0 has recorded no events of a call.
+    rig.write([call("passed", 0), call("failed", 1), late_failure, call("late", 0)]).await;
+    rig.write([InvocationRow { tool: CALL_TOOL.into(), ..invocation("late", "ann", 0) }]).await;
+    let index = rig.synced().await;
+    for (id, status) in [
+        ("passed", BuildStatus::Passed),
+        ("failed", BuildStatus::Failed),
+        ("late", BuildStatus::Failed),
+    ] {
+        let build = index.build(id).await.unwrap().unwrap();
+        assert_eq!((build.row.status, build.totals.misses()), (status, 0), "{id}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_hour_counts_a_call_for_the_builds_of_its_command() {
+    let rig = Rig::new();
+    let now = Timestamp::now();
+    let row = |id: &str, tool: &str, identity: &str| InvocationRow {
+        ts: now,
+        started: now,
+        build_id: "call".into(),
+        tool: tool.into(),
+        identity: identity.into(),
+        ..invocation(id, "ann", 0)
+    };
+    let inner = InvocationRow { status: BuildStatus::Failed, ..row("inner", "bazel", "ann") };
+    rig.write([row("call", CALL_TOOL, "ann"), inner, row("forged", "bazel", "bob")]).await;
+    rig.write([ActionRow { ts: now, ..action("inner", 1) }]).await;
+    let hour = rig.synced().await.last_hour().await.unwrap();
+    assert_eq!((hour.builds(), hour.failed(), hour.sum(|it| it.executed)), (2, 0, 1));
+}
