@@ -94,8 +94,12 @@ class Builds(Repeated):
         self.bazel = Bazel(9, self.workspace)
         self.bazel.command.remove("--nohome_rc")
         self.bazel.environment |= person.environment
+        self.needs_shutdown = False
 
     def run(self) -> str:
+        if self.needs_shutdown:
+            self.bazel.close()
+            self.needs_shutdown = False
         source = os.urandom(100_000)
         (self.workspace / "source").write_bytes(source)
         log = self.bazel.run("build", "//...").stderr

@@ -154,7 +154,8 @@ def refuse_harm(operator: Shell, nodes: Sequence[Machine]) -> None:
     before = starts(nodes)
     assert "3months" in deploy_with(operator, "s/^BBB_EXPIRE_AFTER=.*/BBB_EXPIRE_AFTER=3m/", 1)
     assert "--switch" in deploy_with(operator, "$a BBB_PORT=1235", 1)
-    assert "--switch" in operator.run(f"cp -a {FOLDER} b; sed -i s/builds.example.com/node2/ b/admin.env; buildbuildbuild deploy --dir=b", 1)
+    operator.run(f"cp -a {FOLDER} b; sed -i s/builds.example.com/node2/ b/admin.env")
+    assert "--switch" in operator.run("buildbuildbuild deploy --dir=b", 1)
     plan = operator.run(f"cp {FOLDER}/admin.env b; sed -i s/30d/2w/ b/cluster.env; buildbuildbuild deploy --dir=b --dry_run")
     assert "deletes blobs and results that have not been used for 14d" in plan
     assert starts(nodes) == before
@@ -217,8 +218,10 @@ def change_the_ca(first: Shell, second: Shell, developer: Shell, builds: Builds,
     before = [node.run("cat /etc/buildbuildbuild/tls_cert /etc/buildbuildbuild/tls_key") for node in nodes]
     assert "The nodes keep their certificate" in first.run(f"echo '# Later.' >>{FOLDER}/policy.toml; buildbuildbuild deploy")
     assert [node.run("cat /etc/buildbuildbuild/tls_cert /etc/buildbuildbuild/tls_key") for node in nodes] == before
-    developer.run("buildbuildbuild login - --bazelrc", typed=first.run("buildbuildbuild token create dev/other --invitation"))
-    builds.bazel.close()
+    invitation = first.run("buildbuildbuild token create dev/other --invitation")
+    assert "bazel shutdown" in developer.run("buildbuildbuild login - --bazelrc", typed=invitation)
+    builds.needs_shutdown = True
+    builds.wait_for_next()
     first.run("buildbuildbuild deploy --switch")
     serves_certificate(first, nodes)
     developer.run("buildbuildbuild whoami")

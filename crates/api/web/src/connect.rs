@@ -13,8 +13,10 @@ pub(crate) fn bazelrc(request: &PageRequest) -> String {
     let grpc_url = grpc_url(request);
     let executes =
         site.cluster.nodes().iter().any(|node| node.slots > 0) || admits_workers(request);
+    // Both are set, or Bazel would combine one with another service that the workspace names.
     let mut flags = vec![
-        format!("--remote_{}={grpc_url}", if executes { "executor" } else { "cache" }),
+        format!("--remote_executor={}", if executes { &grpc_url } else { "" }),
+        format!("--remote_cache={grpc_url}"),
         format!("--bes_backend={grpc_url}"),
         format!("--bes_results_url={}/i/", site.access.base_url(&request.host)),
     ];

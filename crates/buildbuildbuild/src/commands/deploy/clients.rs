@@ -10,8 +10,8 @@ use crate::{
 
 const TLS_FILES: [&str; 2] = ["tls_cert", "tls_key"];
 
-/// Refuses what the clients of these `nodes` could not follow, or keeps it out of this run. A switch
-/// that has reached one node goes on. Returns what to tell the user.
+/// Refuses what the clients of these `nodes` could not follow, or keeps it out of this run. A
+/// switch that has reached one node goes on. Returns what to tell the user.
 pub(super) fn protect(
     folder: &mut Folder,
     nodes: &[&Installed],

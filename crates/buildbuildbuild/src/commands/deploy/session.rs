@@ -122,7 +122,7 @@ impl Session {
         Ok(after_mark(&self.run(&["sh"], script(commands).as_bytes()).await?)?.to_owned())
     }
 
-    /// Runs a command as root, as long as the machine answers. Its standard error becomes the error.
+    /// Runs a command as root, as long as the machine answers. Its stderr becomes the error.
     async fn run(
         &self,
         words: &[&str],

@@ -36,8 +36,8 @@ secrets = true
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(45);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Checks that the cluster can have external workers, and adds their rule to a policy that lacks it.
-/// Returns what to tell the user.
+/// Checks that the cluster can have external workers, and adds their rule to a policy that lacks
+/// it. Returns what to tell the user.
 pub(super) fn prepare(folder: &mut Folder) -> anyhow::Result<Option<String>> {
     if folder.workers.0.is_empty() {
         return Ok(None);
