@@ -198,7 +198,7 @@ fn groups(
         Column::number("Median"),
         Column::number("95th percentile"),
     ];
-    columns.extend(WAIT_LABELS.map(|name| Column::number(name)));
+    columns.extend(WAIT_LABELS.map(Column::number));
     let mut table = Table::new(&title, columns);
     for times::GroupTimes { name, times } in &report.groups {
         let parts = times.mean.parts();

@@ -190,7 +190,7 @@ fn totals_cells(build: &Invocation, totals: &ExecutionTotals, url: &Url) -> [Mar
 }
 
 fn path_table(request: &PageRequest, build: &Invocation, steps: &[&TimelineStep]) -> Table {
-    let [start, queue, run] = ["Start", "Queue", "Run"].map(|name| Column::number(name));
+    let [start, queue, run] = ["Start", "Queue", "Run"].map(Column::number);
     let result = Column::text("Result");
     let mut table = Table::new(
         "Critical path",
