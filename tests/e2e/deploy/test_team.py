@@ -79,8 +79,8 @@ class Bucket(ExitStack):
 
 
 @contextmanager
-def deploying(operator: Shell) -> Iterator[subprocess.Popen[str]]:
-    command = ["bash", "-c", "exec buildbuildbuild deploy 2>&1"]
+def deploying(operator: Shell, flags: str = "") -> Iterator[subprocess.Popen[str]]:
+    command = ["bash", "-c", f"exec buildbuildbuild deploy {flags} 2>&1"]
     with subprocess.Popen(command, cwd=operator.home, env=operator.environment, stdout=subprocess.PIPE, text=True, process_group=0) as it:
         try:
             yield it
@@ -113,8 +113,7 @@ def test_team(work: Path, machines: Machines, hook: Hook) -> None:
             rotate_without_a_dead_machine(first, nodes, calls, hook)
             cure_a_dead_key(first, bucket, calls, hook)
             change_the_ca(first, second, developer, builds, nodes)
-            assert "its token is revoked" in first.run("buildbuildbuild deploy --remove node4")
-            assert "deployed/" not in first.run("buildbuildbuild token list")
+            remove_the_worker(first)
             builds.wait_for_next()
     wait_for("both faults have ended", lambda: len(hook.about("missing") + hook.about("bucket fails")) == 4, poll_s=1)
     assert [len(set(hook.about(words))) for words in ("missing", "bucket fails")] == [2, 2], hook.lines
@@ -136,6 +135,7 @@ def work_from_two_copies(first: Shell, second: Shell, nodes: Sequence[Machine]) 
     assert second.run("buildbuildbuild deploy").count("no change") == 3
     first.run(f"echo '# Tighter.' >>{FOLDER}/policy.toml; echo BBB_SLOT_WAIT=40s >>{FOLDER}/cluster.env")
     second.run(f"echo '# Other.' >>{FOLDER}/policy.toml; printf 'BBB_SLOT_WAIT=50s\\nBBB_ACTION_TIMEOUT=2h\\n' >>{FOLDER}/cluster.env")
+    second.run(f"echo '# Earlier.' >{FOLDER}/policy.toml.mine")
     first.run(f"echo node3 >>{FOLDER}/machines")
     with deploying(first) as deploy:
         assert deploy.stdout and any("Plan:" in line for line in deploy.stdout)
@@ -143,8 +143,8 @@ def work_from_two_copies(first: Shell, second: Shell, nodes: Sequence[Machine]) 
         assert "The cluster answers" in deploy.stdout.read()
     assert re.search("has deploy 3 by first@.*--recover=node1", second.run("buildbuildbuild deploy", 1))
     assert "BBB_ACTION_TIMEOUT: your edit stays" in second.run(printed(RECOVER))
-    kept = second.run(f"cd {FOLDER}; ls ca.key; tail -qn1 policy.toml policy.toml.mine machines; grep SLOT_WAIT cluster.env")
-    assert kept == "ca.key\n# Tighter.\n# Other.\nnode3\nBBB_SLOT_WAIT='40s'\n# Before deploy --recover: BBB_SLOT_WAIT=50s\n"
+    kept = second.run(f"cd {FOLDER}; ls ca.key; tail -qn1 policy.toml policy.toml.mine* machines; grep SLOT_WAIT cluster.env")
+    assert kept == "ca.key\n# Tighter.\n# Earlier.\n# Other.\nnode3\nBBB_SLOT_WAIT='40s'\n# Before deploy --recover: BBB_SLOT_WAIT=50s\n"
     plan = second.run("buildbuildbuild deploy --dry_run").partition("Plan:")[2]
     assert set(re.findall(r"(?m)^    (.*)", plan)) == {"BBB_ACTION_TIMEOUT is set to 2h"}
     assert "has all that" in first.run(printed(RECOVER))
@@ -153,6 +153,8 @@ def work_from_two_copies(first: Shell, second: Shell, nodes: Sequence[Machine]) 
 def refuse_harm(operator: Shell, nodes: Sequence[Machine]) -> None:
     before = starts(nodes)
     assert "3months" in deploy_with(operator, "s/^BBB_EXPIRE_AFTER=.*/BBB_EXPIRE_AFTER=3m/", 1)
+    assert "secret of admin.env" in deploy_with(operator, "/REQUIRED_HEADER/d", 1)
+    assert "lacks node2" in operator.run(f"cp -a {FOLDER} a; sed -i /^node2/d a/machines; buildbuildbuild deploy --dir=a", 1)
     assert "--switch" in deploy_with(operator, "$a BBB_PORT=1235", 1)
     operator.run(f"cp -a {FOLDER} b; sed -i s/builds.example.com/node2/ b/admin.env")
     assert "--switch" in operator.run("buildbuildbuild deploy --dir=b", 1)
@@ -226,5 +228,14 @@ def change_the_ca(first: Shell, second: Shell, developer: Shell, builds: Builds,
     serves_certificate(first, nodes)
     developer.run("buildbuildbuild whoami")
     assert "lacks the CA's ca.key" in second.run(printed(RECOVER))
-    assert "3 members" in second.run("buildbuildbuild status")
+    assert "3 members" in second.run("buildbuildbuild status") and str(first.home) not in second.run(f"cat {FOLDER}/admin.env")
     assert second.run("buildbuildbuild deploy").count("no change") == 4
+
+
+def remove_the_worker(operator: Shell) -> None:
+    """The first attempt is interrupted before it has revoked the token."""
+    with deploying(operator, "--remove node4") as deploy:
+        assert deploy.stdout and any("node1: updated" in line for line in deploy.stdout)
+    assert "deploy --remove node4" in operator.run("buildbuildbuild deploy", 1)
+    assert "its token is revoked" in operator.run("buildbuildbuild deploy --remove node4")
+    assert "deployed/" not in operator.run("buildbuildbuild token list")

@@ -66,6 +66,9 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
         })?;
     }
     print(rotation.conclusion());
+    for ListedMachine { host, .. } in &args.skip {
+        print(&format!("Warning: {host} accepts the old secrets until a deploy reaches it.\n"));
+    }
     Ok(())
 }
 
@@ -78,8 +81,11 @@ async fn deploy(
     let is_new = folder.machines.0.is_empty();
     args.machines.iter().for_each(|machine| folder.machines.add(machine.clone()));
     args.worker.iter().for_each(|machine| folder.workers.add(machine.clone()));
-    let removals = Removal::plan(&mut folder, &args.remove).await?;
+    let mut removals = Removal::plan(&mut folder, &args.remove).await?;
     let machines = inspection::run(&folder, args).await?;
+    let rosters = machines.iter().filter(|_| !args.here).filter_map(|it| it.installed.roster());
+    let earlier = rosters.max_by_key(|roster| roster.deploy).unwrap_or_default();
+    Removal::check_all(&mut removals, &folder, &earlier)?;
     if is_new {
         clients::send_to_first_node(&mut folder, own_machine);
     }
@@ -97,7 +103,7 @@ async fn deploy(
         return Ok(());
     }
     folder.save()?;
-    let mut roster = rollout::roster(&folder, &nodes, &args.skip, &removals);
+    let mut roster = rollout::roster(&folder, &nodes, &earlier, &args.skip, &removals);
     rollout::apply(&folder, &mut nodes, &mut roster).await?;
     for removal in removals {
         roster.machines.retain(|entry| !removal.machine.is(&entry.host));
@@ -163,7 +169,10 @@ fn describe(
     } in nodes
     {
         let role = if *is_worker { " (external worker)" } else { "" };
-        text += &format!("  {session}{role}: {}\n", plan.step);
+        let is_note = plan.step == Step::Update && plan.changes.is_empty();
+        let step =
+            if is_note { "only records this deploy".to_owned() } else { plan.step.to_string() };
+        text += &format!("  {session}{role}: {step}\n");
         let old = &installed.version;
         let program = match new_version.as_ref().filter(|_| plan.has_new_program) {
             Some(new) if old.is_empty() => Some(format!("version {new} is installed")),

@@ -103,9 +103,12 @@ impl ServerArgs {
             last.value.filter(|value| !value.is_empty())
         };
         let mut tls = TlsArgs::default();
-        // The file names the CA by an absolute path, which is wrong once the folder has moved.
-        let moved =
-            |path: &str| if Path::new(path).exists() { path.into() } else { folder.join("ca.pem") };
+        // The file names the CA by an absolute path, which is wrong in a moved or copied folder.
+        let moved = |path: &str| {
+            let path = Path::new(path);
+            let is_of_init = path.ends_with("ca.pem") && path.with_file_name("admin.env").exists();
+            if path.exists() && !is_of_init { path.into() } else { folder.join("ca.pem") }
+        };
         tls.or_certificate(value("BBB_TLS_CERTIFICATE").map(moved));
         Ok(Self {
             server: value(SERVER_VARIABLE).map(str::to_owned),

@@ -1,8 +1,14 @@
 //! Keeps `deploy` from locking the clients out: a new CA, name or port needs `--switch`.
 
+use std::collections::BTreeMap;
+
 use bbb_client::ServerArgs;
 
-use super::{UNCHANGED, folder::Folder, installed::Installed};
+use super::{
+    UNCHANGED,
+    folder::{Folder, admin_value},
+    installed::Installed,
+};
 use crate::{
     commands::init::{ADMIN_FILE, certificates, with_port},
     flags::Machine,
@@ -21,6 +27,7 @@ pub(super) fn protect(
         return Ok(None);
     }
     refuse_untrusted_certificate(folder, nodes)?;
+    refuse_to_end_admin_secret(folder, nodes)?;
     let port = |node: &Installed| {
         node.variables.get("BBB_PORT").and_then(|it| it.parse().ok()).unwrap_or(1234)
     };
@@ -80,6 +87,21 @@ fn refuse_untrusted_certificate(folder: &Folder, nodes: &[&Installed]) -> anyhow
              its name and its CA: put those into {ADMIN_FILE}, and send new invitations"
         );
     }
+    Ok(())
+}
+
+fn refuse_to_end_admin_secret(folder: &Folder, nodes: &[&Installed]) -> anyhow::Result<()> {
+    let Some(secret) = admin_value(&folder.dir, "BBB_TOKEN") else { return Ok(()) };
+    let accepts = |variables: &BTreeMap<String, String>| {
+        let mut headers =
+            variables.iter().filter(|(name, _)| name.starts_with("BBB_REQUIRED_HEADER"));
+        headers.any(|(_, header)| header.split_once('=').is_some_and(|(_, value)| value == secret))
+    };
+    anyhow::ensure!(
+        accepts(&folder.values()) || !nodes.iter().all(|node| accepts(&node.variables)),
+        "no BBB_REQUIRED_HEADER would have the secret of {ADMIN_FILE} any more, so {UNCHANGED}. Use \
+         deploy --rotate, or first put an administrator's other credential into that file"
+    );
     Ok(())
 }
 

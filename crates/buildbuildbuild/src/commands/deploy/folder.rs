@@ -27,6 +27,9 @@ use crate::{
     flags::{self, CommandLine, Environment, Flags, ServiceNeeds, read_bytes, read_text},
 };
 
+/// The contents of files, by the names of their copies on the machines.
+pub(super) type Files = BTreeMap<String, Vec<u8>>;
+
 /// The settings of a cluster, with the files that they name.
 pub(super) struct Folder {
     pub(super) dir: PathBuf,
@@ -34,8 +37,8 @@ pub(super) struct Folder {
     pub(super) flags: Flags,
     pub(super) needs: ServiceNeeds,
     pub(super) variables: Vec<Variable>,
-    /// The content of each file that a variable names, by the name of its copy on the machines.
-    pub(super) files: BTreeMap<String, Vec<u8>>,
+    /// The files that the variables name.
+    pub(super) files: Files,
     /// Where those files are.
     pub(super) paths: BTreeMap<String, PathBuf>,
     /// The nodes.
@@ -80,7 +83,7 @@ impl Folder {
         Ok(Self {
             dir: dir.to_owned(),
             needs: ServiceNeeds::of(&flags)?,
-            server: read_server(dir),
+            server: admin_value(dir, "BBB_SERVER"),
             machines: read_list(&dir.join(NODES))?,
             workers: read_list(&dir.join(WORKERS))?,
             history: History::read(dir)?,
@@ -181,15 +184,11 @@ impl Folder {
                 self.write(name, &list.to_string())?;
             }
         }
-        let (old, new) = (read_server(&self.dir), &self.server);
-        if let Some((old, new)) = old.as_ref().zip(new.as_ref()).filter(|(old, new)| old != new) {
+        let (old, new) = (admin_value(&self.dir, "BBB_SERVER"), &self.server);
+        if let Some((old, new)) = old.as_ref().zip(new.as_ref()) {
             // The links to the web UI have another scheme.
             let [old, new] = [old, new].map(|url| &url[url.find("://").unwrap_or(0)..]);
-            for name in [ADMIN_FILE, "bazelrc"] {
-                if let Ok(text) = read_text(self.dir.join(name)) {
-                    self.write(name, &text.replace(old, new))?;
-                }
-            }
+            self.tell_clients(old, new)?;
         }
         self.history.save(&self.dir)
     }
@@ -211,14 +210,24 @@ impl Folder {
         Ok(())
     }
 
-    /// Corrects the path of the CA in `admin.env` after the folder has moved.
-    fn follow_move(&self) -> anyhow::Result<()> {
-        let text = read_text(self.dir.join(ADMIN_FILE)).unwrap_or_default();
-        let old = bbb_textfile::assignments(&text).find(|it| it.name == "BBB_TLS_CERTIFICATE");
-        let old =
-            old.and_then(|it| it.value).filter(|it| it.ends_with(CA) && !Path::new(it).exists());
-        let new = std::path::absolute(self.dir.join(CA))?;
-        old.map_or(Ok(()), |old| self.write(ADMIN_FILE, &text.replace(old, &new.to_string_lossy())))
+    /// Corrects the path of the CA after the folder has been moved or copied.
+    pub(super) fn follow_move(&self) -> anyhow::Result<()> {
+        let own = self.dir.join(CA);
+        let old = admin_value(&self.dir, "BBB_TLS_CERTIFICATE");
+        let is_moved = |old: &String| find_file(&self.dir, old).is_some_and(|found| found == own);
+        let new = std::path::absolute(&own)?;
+        old.filter(is_moved).map_or(Ok(()), |old| self.tell_clients(&old, &new.to_string_lossy()))
+    }
+
+    /// Replaces a text in the files for clients.
+    fn tell_clients(&self, old: &str, new: &str) -> anyhow::Result<()> {
+        for name in [ADMIN_FILE, "bazelrc"] {
+            let text = read_text(self.dir.join(name)).unwrap_or_default();
+            if old != new && text.contains(old) {
+                self.write(name, &text.replace(old, new))?;
+            }
+        }
+        Ok(())
     }
 
     fn derived_files(&self) -> anyhow::Result<Vec<(&'static str, String)>> {
@@ -259,10 +268,11 @@ fn read_list(path: &Path) -> anyhow::Result<MachineList> {
     }
 }
 
-fn read_server(dir: &Path) -> Option<String> {
+/// The value of a variable in the folder's `admin.env`.
+pub(super) fn admin_value(dir: &Path, name: &str) -> Option<String> {
     let admin = read_text(dir.join(ADMIN_FILE)).ok()?;
-    let server = bbb_textfile::assignments(&admin).filter(|it| it.name == "BBB_SERVER").last();
-    server?.value.map(str::to_owned)
+    let last = bbb_textfile::assignments(&admin).filter(|it| it.name == name).last();
+    last?.value.map(str::to_owned)
 }
 
 /// Refuses a folder in which edits to another file of settings would be ignored.

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     folder::copy_name,
+    installed::Installed,
     machines::{MachineList, NODES, WORKERS},
     session::DEPLOY_FOLDER,
 };
@@ -163,15 +164,17 @@ impl History {
     /// Fails unless the folder knows the last deploy of each of these machines.
     pub(super) fn check<'a>(
         &self,
-        records: impl Iterator<Item = (String, &'a Record)>,
+        machines: impl IntoIterator<Item = (String, &'a Installed)>,
     ) -> anyhow::Result<()> {
-        let unknown = records
-            .filter_map(|(host, record)| Some((host, record, record.deploys.last()?)))
+        let unknown = machines
+            .into_iter()
+            .filter_map(|(host, installed)| Some((host, installed, installed.deploys().last()?)))
             .filter(|(_, _, last)| !self.knows(last))
             .min_by_key(|(_, _, last)| std::cmp::Reverse(last.number));
-        let Some((host, record, DeployId { number, by, .. })) = unknown else { return Ok(()) };
-        let mut advice = format!("Run deploy --recover={host} first, which keeps your edits");
-        if !record.deploys.iter().any(|id| self.knows(id)) {
+        let Some((host, installed, DeployId { number, by, .. })) = unknown else { return Ok(()) };
+        let node = if installed.is_worker() { "NODE with a node that has it too" } else { &host };
+        let mut advice = format!("First run deploy --recover={node}, which keeps your edits");
+        if !installed.deploys().iter().any(|id| self.knows(id)) {
             advice +=
                 &format!(". If this folder is for a new cluster, delete {DEPLOY_FOLDER} there");
         }
@@ -241,7 +244,8 @@ mod tests {
     }
 
     fn accepts(history: &History, record: &Record) -> bool {
-        history.check([("a".to_owned(), record)].into_iter()).is_ok()
+        let installed = Installed { record: Some(record.clone()), ..Installed::default() };
+        history.check([("a".to_owned(), &installed)]).is_ok()
     }
 
     #[test]

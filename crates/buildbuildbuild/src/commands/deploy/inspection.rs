@@ -42,9 +42,7 @@ pub(super) async fn run(folder: &Folder, args: &DeployArgs) -> anyhow::Result<Ve
         installed.check_lock().map_err(|error| error.context(host.to_string()))?;
         all.push(Reached { session, listed, is_worker, installed });
     }
-    let records =
-        all.iter().filter_map(|it| Some((it.session.to_string(), it.installed.record.as_ref()?)));
-    folder.history.check(records)?;
+    folder.history.check(all.iter().map(|it| (it.session.to_string(), &it.installed)))?;
     for Reached { session, installed, .. } in all.iter().filter(|it| it.installed.is_running) {
         if let Some(bucket) = other_bucket(folder, installed) {
             anyhow::bail!(

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use super::{history::Record, worker};
+use super::{
+    history::{DeployId, Record},
+    worker,
+};
 use crate::roster::Roster;
 
 const PACKAGED_PROGRAM: &str = "/usr/bin/buildbuildbuild";
@@ -49,6 +52,11 @@ impl Installed {
 
     pub(super) fn is_node(&self) -> bool {
         !self.variables.is_empty() && !self.is_worker()
+    }
+
+    /// The last is the one whose settings the machine has.
+    pub(super) fn deploys(&self) -> &[DeployId] {
+        self.record.as_ref().map_or(&[], |record| &record.deploys)
     }
 
     pub(super) fn roster(&self) -> Option<Roster> {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use super::{
     binary::Binary,
-    folder::{Folder, copy_name},
+    folder::{Files, Folder, copy_name},
     history::Record,
     node::Reached,
     session::{FILES_FOLDER, STAGE},
@@ -134,7 +134,7 @@ impl fmt::Display for Step {
 /// The `shared` variables, with a machine's slots and with the copies of `files` in `copies`.
 fn variables_for(
     shared: &[Variable],
-    files: &BTreeMap<String, Vec<u8>>,
+    files: &Files,
     slots: Option<&str>,
     copies: &str,
 ) -> Vec<Variable> {

@@ -45,6 +45,7 @@ pub(super) async fn run(dir: &Path, machine: &ListedMachine) -> anyhow::Result<S
         write_all(dir, &[(SETTINGS, SETTINGS_HEADER)])?;
     }
     let mut folder = Folder::open(dir)?;
+    folder.follow_move()?;
     if !is_lost && record.deploys.last().is_some_and(|last| folder.history.knows(last)) {
         return Ok(format!("{} has all that {host} has.\n", dir.display()));
     }
@@ -96,7 +97,7 @@ fn merge(
             continue;
         }
         if is_base(new) {
-            lines.push(format!("{name}: your edit stays, and the next deploy installs it."));
+            lines.push(format!("{name}: your edit stays."));
             continue;
         }
         let is_conflict = !is_base(own) && (own.is_some() || base.is_some());
@@ -170,9 +171,13 @@ fn replace_file(
     };
     let present = fs::read(path).ok().filter(|present| Some(present) != new);
     let edited = present.filter(|_| is_conflict || own.is_none() && !is_unit);
-    let copy = PathBuf::from(format!("{}{OWN_SUFFIX}", path.display()));
+    // An earlier copy may have edits that nobody has merged yet.
+    let mut copy = PathBuf::from(format!("{}{OWN_SUFFIX}", path.display()));
+    while copy.exists() {
+        copy.as_mut_os_string().push(OWN_SUFFIX);
+    }
     if let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|it| it.to_str())) {
-        hide_from_git(dir, [name, &format!("{name}{OWN_SUFFIX}")])?;
+        hide_from_git(dir, [name, &format!("{name}{OWN_SUFFIX}*")])?;
     }
     if let Some(edited) = &edited {
         replace_private(&copy, edited)?;

@@ -5,21 +5,23 @@ use std::fmt;
 use bbb_client::print;
 
 use super::{
-    folder::Folder, host::Host, inspection::other_bucket, installed::Installed,
+    UNCHANGED, folder::Folder, host::Host, inspection::other_bucket, installed::Installed,
     machines::ListedMachine, session::Session, worker,
 };
+use crate::roster::{Roster, RosterEntry};
 
 /// A machine that is to leave.
 pub(super) struct Removal {
     pub(super) machine: ListedMachine,
     pub(super) is_worker: bool,
+    /// Whether it is listed, or has this cluster's settings.
+    is_known: bool,
     /// Or why the machine cannot be reached.
     session: anyhow::Result<Session>,
 }
 
 impl Removal {
-    /// Takes the machines off the folder's lists. One that is not listed must have this cluster's
-    /// settings, as after a removal that could not reach it.
+    /// Takes the machines off the folder's lists.
     pub(super) async fn plan(
         folder: &mut Folder,
         named: &[ListedMachine],
@@ -41,17 +43,13 @@ impl Removal {
             let installed = opened.as_ref().ok().map(|(_, installed)| installed);
             if let Some(installed) = installed {
                 installed.check_lock().map_err(|error| error.context(machine.target()))?;
-                folder.history.check(installed.record.iter().map(|it| (machine.target(), it)))?;
+                folder.history.check([(machine.target(), installed)])?;
             }
-            let cause = opened.as_ref().err().map(|it| format!(", and cannot be asked: {it:#}"));
-            anyhow::ensure!(
-                listed_as_worker.is_some() || installed.is_some_and(|it| belongs_to(folder, it)),
-                "{} is not among the cluster's machines{}",
-                machine.host,
-                cause.unwrap_or_default()
-            );
+            let is_known =
+                listed_as_worker.is_some() || installed.is_some_and(|it| belongs_to(folder, it));
             let is_worker = listed_as_worker.or(installed.map(Installed::is_worker)) == Some(true);
-            removals.push(Self { machine, is_worker, session: opened.map(|(session, _)| session) });
+            let session = opened.map(|(session, _)| session);
+            removals.push(Self { machine, is_worker, is_known, session });
         }
         let used = folder.client_host().filter(|host| named.iter().any(|it| it.is(host)));
         if let Some(host) = used.filter(|_| !folder.machines.0.is_empty()) {
@@ -60,9 +58,37 @@ impl Removal {
                  admin.env, send everybody a new invitation, and add --switch"
             );
         }
+        Ok(removals)
+    }
+
+    /// Compares the folder with the nodes' `roster`, which has a machine until its removal has ended.
+    /// So no machine is forgotten with its secrets, after an interruption or an edit of the lists.
+    pub(super) fn check_all(
+        removals: &mut [Self],
+        folder: &Folder,
+        roster: &Roster,
+    ) -> anyhow::Result<()> {
+        for RosterEntry { host, is_worker, .. } in &roster.machines {
+            match removals.iter_mut().find(|removal| removal.machine.is(host)) {
+                Some(removal) => (removal.is_known, removal.is_worker) = (true, *is_worker),
+                None => anyhow::ensure!(
+                    folder.find(host).is_some(),
+                    "the folder lacks {host}, whose removal has not been finished, so {UNCHANGED}. \
+                     Run deploy --remove {host}, or name it to deploy again"
+                ),
+            }
+        }
+        if let Some(Self { machine, session, .. }) = removals.iter().find(|it| !it.is_known) {
+            let cause = session.as_ref().err().map(|it| format!(", and cannot be asked: {it:#}"));
+            anyhow::bail!(
+                "{} is not among the cluster's machines{}",
+                machine.host,
+                cause.unwrap_or_default()
+            );
+        }
         // Revoking a token needs a node.
         removals.sort_by_key(|removal| !removal.is_worker);
-        Ok(removals)
+        Ok(())
     }
 
     pub(super) async fn carry_out(self, folder: &Folder) -> anyhow::Result<()> {
@@ -106,8 +132,7 @@ impl fmt::Display for Removal {
 /// The history has been checked, so a record with a deploy is of this cluster.
 fn belongs_to(folder: &Folder, installed: &Installed) -> bool {
     let has_bucket = installed.variables.contains_key("BBB_BUCKET");
-    installed.record.as_ref().is_some_and(|record| !record.deploys.is_empty())
-        || has_bucket && other_bucket(folder, installed).is_none()
+    !installed.deploys().is_empty() || has_bucket && other_bucket(folder, installed).is_none()
 }
 
 /// The secrets that every node of the cluster knows.

@@ -35,11 +35,10 @@ pub(super) fn sort(nodes: &mut [Node]) {
 pub(super) fn roster(
     folder: &Folder,
     nodes: &[Node],
+    earlier: &Roster,
     skipped: &[ListedMachine],
     removals: &[Removal],
 ) -> Roster {
-    let earlier = nodes.iter().filter_map(|node| node.machine.installed.roster());
-    let earlier = earlier.max_by_key(|roster| roster.deploy).unwrap_or_default();
     let entry = |(machine, is_worker): (&ListedMachine, bool)| RosterEntry {
         host: machine.host.clone(),
         name: earlier

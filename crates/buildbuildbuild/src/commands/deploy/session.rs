@@ -71,10 +71,7 @@ impl Session {
             {}
             anyhow::Ok(())
         };
-        timeout(CONTACT_TIMEOUT, read)
-            .await
-            .ok()
-            .context("ssh has got no answer for a minute")??;
+        patiently(&host, read).await.context("ssh has got no answer for a minute")??;
         let output = String::from_utf8_lossy(&bytes);
         let Some(output) = output.strip_suffix(FACTS_END) else {
             anyhow::bail!("{}", failure(&holder.wait_with_output().await?));
@@ -157,12 +154,7 @@ impl Session {
     async fn until_lost(&self) {
         let mut heartbeats = self.heartbeats.lock().await;
         while let Some(lines) = &mut *heartbeats {
-            let mut beat = timeout(NOTED_SILENCE, lines.read_u8()).await;
-            if beat.is_err() {
-                print(&format!("{self}: the machine does not answer; waiting up to a minute\n"));
-                beat = timeout(CONTACT_TIMEOUT, lines.read_u8()).await;
-            }
-            if !matches!(beat, Ok(Ok(_))) {
+            if !matches!(patiently(&self.host, lines.read_u8()).await, Some(Ok(_))) {
                 *heartbeats = None;
             }
         }
@@ -173,6 +165,16 @@ impl fmt::Display for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.host.fmt(f)
     }
+}
+
+/// Says that it waits if `answer` is slow, and gives up in the end.
+async fn patiently<T>(host: &Host, answer: impl Future<Output = T>) -> Option<T> {
+    let mut answer = std::pin::pin!(answer);
+    if let Ok(answer) = timeout(NOTED_SILENCE, &mut answer).await {
+        return Some(answer);
+    }
+    print(&format!("{host}: waiting up to a minute for an answer\n"));
+    timeout(CONTACT_TIMEOUT, answer).await.ok()
 }
 
 /// Until the command ends. This goes on while `deploy` waits for other machines or for the user.

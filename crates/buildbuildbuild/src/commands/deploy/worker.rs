@@ -8,7 +8,7 @@ use bbb_client::{ServerArgs, WorkerServer};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    folder::{Folder, copy_name},
+    folder::{Files, Folder, copy_name},
     installed::Installed,
     machines::ListedMachine,
     plan::SLOTS,
@@ -67,7 +67,7 @@ pub(super) fn prepare(folder: &mut Folder) -> anyhow::Result<Option<String>> {
 pub(super) fn settings(
     folder: &Folder,
     installed: &Installed,
-) -> anyhow::Result<(Vec<Variable>, BTreeMap<String, Vec<u8>>)> {
+) -> anyhow::Result<(Vec<Variable>, Files)> {
     let is_shared = |Variable { name, value, .. }: &&Variable| {
         let flag = copy_name(name);
         let flag = flag.trim_end_matches(|it: char| it.is_ascii_digit() || it == '_');

@@ -166,7 +166,8 @@ pub(crate) fn without_key(dir: &Path) -> anyhow::Result<String> {
         .not_after;
     Ok(format!(
         "The folder lacks the CA's {CA_KEY}, so the certificate gets no new names and no renewal. Clients need \
-         nothing new until it ends on {}. Before then, run init --renew --new_ca, give each client a \
+         nothing new until it ends on {}. Before then, copy the key from the operator who has it. \
+         If it is lost, run init --renew --new_ca, give each client a \
          new invitation or the new {CA}, and run deploy --switch.",
         end.to_datetime().date()
     ))
