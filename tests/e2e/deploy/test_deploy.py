@@ -202,6 +202,10 @@ def test_a_machine_with_the_package(machines: Machines) -> None:
     assert "the Debian package keeps version" in output and "node1 is 127.0.1.1 on this machine" in output, output
     assert node.run(f"readlink /proc/{node.service('MainPID')}/exe; ls /usr/local/bin") == "/usr/bin/buildbuildbuild"
     node.run(f"cd; echo {node.address} node1 >/etc/hosts; buildbuildbuild token create dev/me --invitation | buildbuildbuild login -")
+    # A single node starts without an address too, but on loopback.
+    address = f"{node.address}/24 dev host0"
+    node.run(f"ip address del {address}; systemctl restart buildbuildbuild; ip address add {address}")
+    wait_for("the node listens on the late address", lambda: f"{node.address}:1234" in node.run("ss -Htln"))
 
 
 @pytest.mark.upgrade

@@ -14,6 +14,13 @@ pub(super) async fn run(folder: &Folder, args: &DeployArgs) -> anyhow::Result<Ve
     if let Some(unknown) = args.skip.iter().find(|it| folder.find(&it.host).is_none()) {
         anyhow::bail!("--skip={}: that is not among the cluster's machines", unknown.host);
     }
+    if let Some(both) = folder.workers.0.iter().find(|it| folder.machines.find(&it.host).is_some())
+    {
+        anyhow::bail!(
+            "{0} cannot be both a node and a worker; first run deploy --remove {0}",
+            both.host
+        );
+    }
     let listed = folder.listed().filter(|(it, _)| !args.skip.iter().any(|skip| skip.is(&it.host)));
     let listed = listed.map(|(machine, is_worker)| (Some(machine.clone()), is_worker));
     let targets = if args.here { vec![(None, false)] } else { listed.collect() };

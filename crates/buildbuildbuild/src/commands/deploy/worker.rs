@@ -42,13 +42,6 @@ pub(super) fn prepare(folder: &mut Folder) -> anyhow::Result<Option<String>> {
     if folder.workers.0.is_empty() {
         return Ok(None);
     }
-    if let Some(both) = folder.workers.0.iter().find(|it| folder.machines.find(&it.host).is_some())
-    {
-        anyhow::bail!(
-            "{0} cannot be both a node and a worker; first run deploy --remove {0}",
-            both.host
-        );
-    }
     WorkerServer::new(admin(folder)?)?;
     anyhow::ensure!(
         folder.flags.tls_client_ca.is_none(),
