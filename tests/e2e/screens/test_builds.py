@@ -11,6 +11,7 @@ import pytest
 
 from lab.machine import add_bazel
 from lab.processes import run
+from lab.tasks import wait_until
 
 from .site import Site
 
@@ -29,12 +30,13 @@ exit 7
 STATE = ".heading .meta"
 
 
-async def bazel_of(site: Site) -> Callable[..., Awaitable[str]]:
+async def bazel_of(site: Site, identity: str = "ci/main") -> Callable[..., Awaitable[str]]:
     """A function that runs Bazel, and returns the id of the build."""
-    add_bazel(site.folder)
-    project = shutil.copytree(Path(__file__).parents[1] / "events/project", site.folder / "project")
+    if not (site.folder / "project").exists():
+        add_bazel(site.folder)
+    project = shutil.copytree(Path(__file__).parents[1] / "events/project", site.folder / "project", dirs_exist_ok=True)
     (project / "BUILD").write_text((project / "BUILD").read_text() + TARGETS)
-    key, url = f"x-build-key={await site.token('ci/main')}", site.nodes[0].url
+    key, url = f"x-build-key={await site.token(identity)}", site.nodes[0].url
     flags = [f"--remote_executor={url}", f"--bes_backend={url}", f"--remote_header={key}", f"--bes_header={key}"]
 
     async def bazel(*words: str, code: int = 0, build: str = "") -> str:
@@ -107,3 +109,28 @@ async def test_a_running_test_runs_and_each_attempt_has_its_own_link(site: Site,
         (gates / "end").touch()
         await tab.shows("^Executed", STATE)
     await running
+
+
+async def test_a_reused_id_keeps_each_attempt_and_takes_no_action_of_another_identity(site: Site) -> None:
+    tab, dev, pull = site.tab, await bazel_of(site, "dev/dan"), await bazel_of(site, "pr/7")
+    build = await dev("test", "//:crash_test")
+    first = (await site.json(f"/i/{build}.json"))["build"]["start_ms"]
+
+    async def repeat(bazel: Callable[..., Awaitable[str]], *words: str, code: int = 0) -> None:
+        await run("bazel", "shutdown", cwd=site.folder / "project")
+        await bazel(*words, build=build, code=code)
+
+    async def has_all_time() -> bool:
+        [user] = (await site.json("/status.json"))["last_hour"]["users"]
+        return bool(user["builds"] == 2 and user["exec_us"] == (await site.json("/cost.json"))["total"]["slot_us"] > 0)
+
+    await repeat(dev, "test", "//:crash_test", "--test_env=AGAIN=yes")
+    await wait_until("the status has the time of both attempts", has_all_time, 30)
+    assert (await site.json(f"/i/{build[:8]}~{first}.json"))["build"]["start_ms"] == first
+
+    before = await site.json(f"/i/{build}/actions.json")
+    # Bazel exits with 45 if its build events are refused.
+    await repeat(pull, "test", "//:new_test", code=45)
+    await tab.shows("Executed", '[aria-label="Actions"]', reopen="/t?label=//:new_test&view=actions")
+    after = await site.json(f"/i/{build}/actions.json")
+    assert (after["actions"], after["build"]["actions"]) == (before["actions"], before["build"]["actions"])

@@ -47,9 +47,21 @@ async def test_calls_in_progress_are_counted_linked_and_keep_the_focus(site: Sit
         assert ["Running on" in row for row in rows] == [True] * 4 + [False] and "Waits for a place" in rows[4], rows
         assert all("token:ci/main" in row and "hunter2" not in row for row in rows), rows
         assert await tab.rows("Actions in progress") == []
-        for link in links:
+        for link, state in zip(links, ["Running"] * 4 + ["Queued Waits for a place"], strict=True):
             assert await tab.open(link) == 200
-            await tab.shows("^Running", ".heading .meta")
+            await tab.shows(f"^{state}", ".heading .meta")
+        await tab.inspect("queued-call")
+        [job] = await tab.links('a[href^="/g/"]')
+        await tab.open(job)
+        await tab.shows("^Queued", ".heading .meta")
+        assert (await site.json(f"{job}.json"))["builds"][0]["duration_ms"] > 0
+        for path in ("/", "/i"):
+            await tab.open(path)
+            assert await tab.links('[aria-label="Builds"] td.main:has([title=Queued]) > a') == links[4:]
+            assert await tab.links('[aria-label="Builds"] a[href$="/timing"]') == []
+        await tab.open(f"{links[0]}/timing")
+        assert "Command" in await tab.texts("h2"), "a call has only its overview"
+        assert (await site.json(f"{links[0]}/timing.json"))["conclusions"] == []
 
         await tab.open("/queue")
         await tab.focus(f'a[href="{links[1]}"]')
@@ -108,6 +120,20 @@ async def test_ended_calls_have_their_verdicts_and_are_no_actions(site: Site) ->
     assert (await site.json("/cache.json"))["total"]["misses"] == 0
 
     assert passed in await site.command("forget", f"--build={passed[:8]}")
+
+
+async def test_a_call_that_timed_out_has_the_exit_code_of_run_and_its_time_in_the_status(site: Site) -> None:
+    checkout = await site.checkout("ci/main")
+    del checkout.environment["USER"]
+    call = id_of(await checkout.run("--timeout=2s", "sleep", "30", code=124))
+    await site.tab.shows("interrupted at its timeout.* Exit code 124 · TIMEOUT", reopen=f"/i/{call}")
+
+    async def has_the_time() -> bool:
+        return bool(re.search(r"token:ci/main: 1 build, calls ran for \d", await site.command("status")))
+
+    await wait_until("the status has the call's identity and time", has_the_time, 30)
+    [user] = (await site.json("/status.json"))["last_hour"]["users"]
+    assert user["call_us"] == (await site.json("/cost.json"))["total"]["call_us"] >= 2 * 10**6
 
 
 @pytest.mark.tools("bazel")

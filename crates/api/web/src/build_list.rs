@@ -92,7 +92,7 @@ async fn page(request: PageRequest) -> PageResult {
     }
     let found = index.builds(&filter, request.url.get("cursor"), PAGE_ROWS).await?;
     let values = if request.wants_json { Arc::default() } else { filter_values(&request).await? };
-    let builds = found.builds.into_iter().map(Into::into).collect();
+    let builds = BuildListEntry::all(&request.site, found.builds).await;
     request.respond(&BuildListView { builds, next: found.next }, |history| {
         draw(&request, history, &values)
     })

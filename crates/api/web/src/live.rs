@@ -1,13 +1,14 @@
 //! Reads the queued and running actions from the scheduler, and draws them for the cluster, build
 //! and action pages. These executions are not in the row index yet.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bbb_html::{Column, Table, Tone, Url, format, status_icon};
-use bbb_rows::Timestamp;
+use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
 use bbb_scheduler::OperationState;
-use bbb_timeline::action_name;
-use bbb_tracker::{LiveAction, LiveActions, LiveStage, search_live};
+use bbb_timeline::{BuildSummary, action_name};
+use bbb_tracker::{LiveAction, LiveActions, LiveStage, is_call, search_live};
 use maud::{Markup, html};
 
 use crate::addressed_blob::{AddressedBlob, digest_text};
@@ -33,6 +34,32 @@ pub(crate) async fn search(
 ) -> LiveActions {
     let found = search_live(&*site.dispatch, filter, limit);
     tokio::time::timeout(MAX_WAIT, found).await.unwrap_or_default()
+}
+
+/// What each of these calls waits for, if it is queued. Their events say only that they are open.
+pub(crate) async fn queued_calls(site: &Site, ids: Vec<&str>) -> HashMap<String, String> {
+    if ids.is_empty() {
+        return HashMap::new();
+    }
+    let is_wanted = |state: &OperationState| is_call(state) && ids.contains(&&*state.invocation);
+    let calls = search(site, is_wanted, ids.len()).await.actions.into_iter();
+    let queued = calls.filter(|call| call.stage == LiveStage::Queued);
+    queued.map(|call| (call.invocation, call.waiting)).collect()
+}
+
+/// Whether a build is a call that has not ended.
+pub(crate) fn is_open_call(tool: &str, status: BuildStatus) -> bool {
+    tool == CALL_TOOL && status == BuildStatus::Running
+}
+
+/// Sets the `wait_reason` of the queued calls among `builds`.
+pub(crate) async fn mark_queued(site: &Site, builds: &mut [BuildSummary]) {
+    let open = builds.iter().filter(|build| is_open_call(&build.tool, build.status));
+    let ids = open.map(|build| &*build.id).collect();
+    let mut queued = queued_calls(site, ids).await;
+    for build in builds {
+        build.wait_reason = queued.remove(&build.id);
+    }
 }
 
 /// The request for an action that is in progress, preferably that of `build`.

@@ -74,6 +74,9 @@ pub trait ClusterStatusSource: Send + Sync {
     /// All nodes, this one included.
     fn nodes(&self) -> Vec<NodeSummary>;
 
+    /// The names of the nodes and listed workers that are gone without having been stopped.
+    fn lost_machines(&self) -> Vec<String>;
+
     /// What is wrong with any node or with the cluster, the most important first.
     fn findings(&self) -> Vec<Finding>;
 

@@ -1,7 +1,7 @@
 //! Starts the web UI (`bbb-web`), on the node's port or on `--pages_listen`, and supplies it with
 //! the node's stores, members and health findings.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use axum::Router;
@@ -20,13 +20,18 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     flags::{Settings, WebUiMode},
-    health::{NodeHealth, kinds::Severity},
+    health::{
+        NodeHealth,
+        kinds::{MACHINE_MISSING, Severity},
+    },
     node::{services::ServiceDependencies, token_support::NodeTokenSupport},
     operator::bucket_usage,
 };
 
 /// The flow-control windows of `--pages_listen`, which allow 128 connections.
 const WINDOW_BYTES: u64 = 16 << 20;
+/// The finding `machine_missing` waits for a restart. It has begun this long after a node's loss.
+const FINDING_BEGINS_WITHIN: Duration = Duration::from_mins(1);
 
 /// Starts the web UI. Returns its router if it shares the node's port, whose address is `bound`.
 ///
@@ -165,6 +170,20 @@ impl ClusterStatusSource for ClusterState {
                 vec![NodeSummary { started_ms: *started_ms, schedules: true, ..node }]
             }
         }
+    }
+
+    fn lost_machines(&self) -> Vec<String> {
+        let Members::Cluster(cluster) = &self.members else { return Vec::new() };
+        let findings = self.health.findings().into_iter();
+        let missing = findings.filter(|finding| finding.kind.id == MACHINE_MISSING.id);
+        let mut lost = BTreeSet::from_iter(missing.flat_map(|finding| finding.nodes));
+        let view = cluster.view_for_loads();
+        let recent = view.departures().iter().filter(|gone| {
+            !gone.was_expected && gone.at.elapsed().is_ok_and(|age| age < FINDING_BEGINS_WITHIN)
+        });
+        lost.extend(recent.map(|gone| gone.id.name.to_string()));
+        lost.retain(|name| view.members().iter().all(|member| *member.id.name != **name));
+        lost.into_iter().collect()
     }
 
     fn findings(&self) -> Vec<Finding> {

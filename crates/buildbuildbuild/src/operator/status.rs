@@ -76,8 +76,8 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
         })
     });
     let last_hour = last_hour.as_ref().map(|builds| {
-        let users = ranked_users(builds).map(|(name, UserUsage { exec_us, builds })| {
-            json!({ "name": name, "builds": builds, "exec_us": exec_us })
+        let users = ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds })| {
+            json!({ "name": name, "builds": builds, "exec_us": exec_us, "call_us": call_us })
         });
         json!({
             "builds": builds.builds(),
@@ -225,8 +225,9 @@ fn live_action(action: &LiveAction, builds: &[&Build]) -> String {
     } else {
         format!("on {}", action.worker)
     };
-    let build = builds.iter().find(|build| build.row.invocation == action.invocation);
-    let user = build.map(|build| format!(" of {}", user(build))).unwrap_or_default();
+    let user = find(builds.iter().copied(), &action.invocation, &action.identity).map(user);
+    let user = user.unwrap_or_else(|| format::clip(&action.identity, MAX_NAME_CHARS));
+    let user = if user.is_empty() { user } else { format!(" of {user}") };
     let age = micros(Timestamp::now().micros_since(action.queued));
     let id = format::short(&action.invocation);
     if action.is_call {
@@ -278,10 +279,10 @@ fn phases(builds: &LastHour) -> Vec<String> {
     lines
 }
 
-/// Ordered by execution time first.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default)]
 struct UserUsage {
     exec_us: u64,
+    call_us: u64,
     builds: u64,
 }
 
@@ -289,18 +290,27 @@ struct UserUsage {
 fn ranked_users(builds: &LastHour) -> impl Iterator<Item = (String, UserUsage)> {
     let mut by_user: HashMap<String, UserUsage> = HashMap::new();
     for (build, counts) in &builds.listed {
-        let UserUsage { exec_us, builds } = by_user.entry(user(build)).or_default();
-        *exec_us += build.totals.exec_us;
-        *builds += u64::from(*counts);
+        // A build in a runner may name the sandbox's user, so it counts for the user of its call.
+        let listed = builds.listed.iter().map(|(build, _)| build);
+        let call = (!counts).then(|| find(listed, &build.row.build_id, &build.row.identity));
+        let usage = by_user.entry(user(call.flatten().unwrap_or(build))).or_default();
+        usage.exec_us += build.totals.exec_us;
+        usage.call_us += build.totals.call_us;
+        usage.builds += u64::from(*counts);
     }
     let mut ranked: Vec<_> = by_user.into_iter().collect();
-    ranked.sort_by_key(|(name, usage)| (Reverse(*usage), name.clone()));
+    ranked.sort_by_key(|(name, it)| (Reverse((it.exec_us + it.call_us, it.builds)), name.clone()));
     ranked.into_iter().take(MAX_LISTED)
 }
 
 fn users(builds: &LastHour) -> Vec<String> {
-    let lines = ranked_users(builds).map(|(name, UserUsage { exec_us, builds })| {
-        format!("{name}: {}, commands ran for {}", plural(builds, "build"), micros(exec_us))
+    let lines = ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds })| {
+        let time = match (exec_us, call_us) {
+            (_, 0) => format!("actions ran for {}", micros(exec_us)),
+            (0, _) => format!("calls ran for {}", micros(call_us)),
+            _ => format!("actions ran for {} and calls for {}", micros(exec_us), micros(call_us)),
+        };
+        format!("{name}: {}, {time}", plural(builds, "build"))
     });
     lines.collect()
 }
@@ -317,12 +327,21 @@ fn cache(builds: &LastHour) -> Vec<String> {
     )]
 }
 
-/// The user of a build. Only build events name one, so without them the build tool stands in.
+/// Anybody can name an id, so the identity must match too.
+fn find<'a>(
+    mut builds: impl Iterator<Item = &'a Build>,
+    id: &str,
+    identity: &str,
+) -> Option<&'a Build> {
+    builds.find(|build| build.row.invocation == id && build.row.identity == identity)
+}
+
+/// The user of a build. If its events name none, the verified identity stands in, or else the tool.
 fn user(build: &Build) -> String {
-    let name = match (&*build.row.user_name, &*build.row.tool) {
-        ("", "") => "an unnamed client".to_owned(),
-        ("", tool) => format!("a user of {tool}"),
-        (user, _) => user.to_owned(),
+    let name = match (&*build.row.user_name, &*build.row.identity, &*build.row.tool) {
+        ("", "", "") => "an unnamed client".to_owned(),
+        ("", "", tool) => format!("a user of {tool}"),
+        ("", name, _) | (name, ..) => name.to_owned(),
     };
     format::clip(&name, MAX_NAME_CHARS)
 }

@@ -18,8 +18,12 @@ use crate::{
 /// The name of the exit code of a call that was cancelled.
 pub(crate) const INTERRUPTED_NAME: &str = "INTERRUPTED";
 
-/// What `run` exits with after Ctrl-C, and after a failure of the cluster.
+/// The name of the exit code of a call whose command ran out of time.
+pub const TIMED_OUT_NAME: &str = "TIMEOUT";
+
+/// What `run` exits with after Ctrl-C, after its `--timeout`, and after a failure of the cluster.
 const INTERRUPTED: i32 = 130;
+const TIMED_OUT: i32 = 124;
 const OWN_FAILURE: i32 = 125;
 
 /// A call has no more events than this.
@@ -47,6 +51,11 @@ pub enum CallEnd {
     Exited(i32),
     /// Its caller has interrupted it, or has left.
     Cancelled,
+    /// Its command was interrupted at its timeout.
+    TimedOut {
+        /// Whether the caller has set that timeout. Otherwise it is the cluster's limit.
+        is_own: bool,
+    },
     /// The cluster could not run its command to the end.
     Failed,
 }
@@ -96,6 +105,8 @@ impl RecordedCall {
         let (code, name) = match end {
             CallEnd::Exited(code) => (code, ""),
             CallEnd::Cancelled => (INTERRUPTED, INTERRUPTED_NAME),
+            CallEnd::TimedOut { is_own: true } => (TIMED_OUT, TIMED_OUT_NAME),
+            CallEnd::TimedOut { is_own: false } => (OWN_FAILURE, TIMED_OUT_NAME),
             CallEnd::Failed => (OWN_FAILURE, "CLUSTER_FAILURE"),
         };
         let file = |(name, digest): &(&str, Digest)| {

@@ -41,7 +41,7 @@ mod tests;
 
 pub use bbb_rows::spelling::repair_encoding;
 pub use builds::Builds;
-pub use call::{CallEnd, CallStart, RecordedCall};
+pub use call::{CallEnd, CallStart, RecordedCall, TIMED_OUT_NAME};
 pub use error::Error;
 pub use first_error::FirstError;
 pub use forge::CommitLink;

@@ -44,7 +44,7 @@ impl RowIndex {
 
 fn attempts(db: &Connection, invocation: &str) -> rusqlite::Result<Attempts> {
     let Some(summary) = read_summary(db, invocation)? else { return Ok(Attempts::default()) };
-    let totals = summary.totals;
+    let totals = summary.own_totals();
     let same_id = summary.into_builds().into_iter().map(|build| with_status(db, build));
     let mut builds = same_id.collect::<rusqlite::Result<Vec<_>>>()?;
     let shared_totals = (builds.len() > 1).then_some(totals);

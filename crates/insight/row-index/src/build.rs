@@ -5,6 +5,7 @@
 //! that sends no build events gets a row that is synthesised from its actions.
 
 mod invocation_summary;
+pub(crate) mod owners;
 pub(crate) mod repeated_ids;
 pub(crate) mod retries;
 
@@ -20,7 +21,7 @@ pub(crate) use self::invocation_summary::InvocationSummary;
 use crate::sqlite::{insert, json_column, to_json, values_of};
 
 /// The columns of `builds` that sum up action rows, without their prefix `a_`.
-pub(crate) const TOTALS: [&str; 14] = [
+pub(crate) const TOTALS: [&str; 15] = [
     "hits",
     "miss_rows",
     "executed",
@@ -35,6 +36,7 @@ pub(crate) const TOTALS: [&str; 14] = [
     "cpu_us",
     "reused",
     "cancelled",
+    "call_us",
 ];
 
 /// Lists the instances of each attempt (`run`) whose invocation id has rows in several instances,
@@ -58,7 +60,7 @@ pub struct Build {
 }
 
 /// The sums of action rows. Each time is the sum of the column with its name. The row of a call
-/// counts only in `failed`.
+/// counts only in `failed` and `call_us`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ActionTotals {
     /// Rows with the outcome `hit`.
@@ -91,6 +93,9 @@ pub struct ActionTotals {
     /// Rows of executions that were cancelled.
     #[serde(default)]
     pub cancelled: u64,
+    /// Time that the commands of calls ran.
+    #[serde(default)]
+    pub call_us: u64,
 }
 
 impl ActionTotals {
@@ -112,7 +117,7 @@ impl ActionTotals {
     pub(crate) fn of(row: &ActionRow) -> Self {
         let failed = (row.failed() && !row.cancelled()).into();
         if row.is_call() {
-            return Self { failed, ..Self::default() };
+            return Self { failed, call_us: row.exec_us, ..Self::default() };
         }
         let is = |outcome| u64::from(row.outcome == outcome && !row.cancelled());
         Self {
@@ -130,12 +135,19 @@ impl ActionTotals {
             cpu_us: row.cpu_us,
             reused: (row.reuse == Reuse::Served).into(),
             cancelled: row.cancelled().into(),
+            call_us: 0,
         }
     }
 
     pub(crate) fn add(&mut self, mut other: Self) {
         for (sum, term) in self.fields().into_iter().zip(other.fields()) {
             *sum = sum.saturating_add(*term);
+        }
+    }
+
+    pub(crate) fn subtract(&mut self, mut other: Self) {
+        for (sum, term) in self.fields().into_iter().zip(other.fields()) {
+            *sum = sum.saturating_sub(*term);
         }
     }
 
@@ -156,6 +168,7 @@ impl ActionTotals {
             &mut self.cpu_us,
             &mut self.reused,
             &mut self.cancelled,
+            &mut self.call_us,
         ]
     }
 }
@@ -185,7 +198,7 @@ impl Build {
 
 /// The tables that relate builds to each other.
 pub(crate) fn schema() -> String {
-    [repeated_ids::SCHEMA, retries::SCHEMA, MULTI_INSTANCE_SCHEMA].concat()
+    [owners::SCHEMA, repeated_ids::SCHEMA, retries::SCHEMA, MULTI_INSTANCE_SCHEMA].concat()
 }
 
 /// The build with this [`InvocationAttemptId`].
@@ -256,6 +269,8 @@ pub(crate) fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result
 fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
     let summary = read_summary(db, invocation)?;
     let instances = summary.as_ref().map(InvocationSummary::instances).unwrap_or_default();
+    let contested = summary.as_ref().filter(|summary| summary.strangers().next().is_some());
+    owners::replace(db, invocation, contested.into_iter().flat_map(InvocationSummary::owners))?;
     let builds = summary.map(InvocationSummary::into_builds).unwrap_or_default();
     let former = repeated_ids::replace(db, invocation, &builds)?;
     for id in former.iter().map(String::as_str).chain([invocation]) {

@@ -24,7 +24,10 @@ use tokio::{
 
 use crate::{
     batches::{BatchSource, RowBatch},
-    build::repeated_ids::{self, InvocationAttempts},
+    build::{
+        owners::Owners,
+        repeated_ids::{self, InvocationAttempts},
+    },
     database::Database,
     error::{Error, Result},
     restriction,
@@ -317,9 +320,10 @@ impl Snapshot {
         filter: Option<RowFilter>,
     ) -> Result<Vec<AnyRow>> {
         let find = move |db: &mut Connection| -> rusqlite::Result<_> {
-            Ok((BatchSource::of(db, batch)?, InvocationAttempts::in_batch(db, batch)?))
+            let attempts = InvocationAttempts::in_batch(db, batch)?;
+            Ok((BatchSource::of(db, batch)?, Owners::in_batch(db, batch)?, attempts))
         };
-        let (source, attempts) = self.session.run(find).await?;
+        let (source, owners, attempts) = self.session.run(find).await?;
         let read = source.rows(&self.archive, batch.table, filter);
         let rows = timeout(QUERY_TIMEOUT, read).await;
         let mut rows =
@@ -329,6 +333,7 @@ impl Snapshot {
             if let Some(instances) = instances {
                 rows.retain(|row| restriction::is_visible(row, &instances));
             }
+            owners.detach_strangers(&mut rows);
             attempts.assign(&mut rows);
             repeated_ids::normalize_test_rows(&mut rows);
             Ok(rows)

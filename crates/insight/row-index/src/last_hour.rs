@@ -4,7 +4,9 @@ use std::collections::HashSet;
 
 use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
 
-use crate::{ActionTotals, Build, BuildFilter, Result, RowIndex, rollup::HOUR_US};
+use crate::{
+    ActionTotals, Build, BuildFilter, Result, RowIndex, build::repeated_ids, rollup::HOUR_US,
+};
 
 /// The most builds that are read.
 const MAX_BUILDS: usize = 1000;
@@ -24,7 +26,15 @@ impl RowIndex {
     pub async fn last_hour(&self) -> Result<LastHour> {
         let since = Some(Timestamp(Timestamp::now().0 - HOUR_US.cast_signed()));
         let filter = BuildFilter { since, ..BuildFilter::default() };
-        let page = self.builds(&filter, None, MAX_BUILDS).await?;
+        let mut page = self.builds(&filter, None, MAX_BUILDS).await?;
+        // For the attempts of a reused id, the list has only the client's counts, and no times.
+        let ids = page.builds.iter().map(|build| build.row.invocation.clone()).collect();
+        let repeated = self.read(move |db| repeated_ids::among(db, ids)).await?;
+        for build in &mut page.builds {
+            if repeated.contains(&build.row.invocation) {
+                build.totals = self.action_totals(&build.row.invocation).await?;
+            }
+        }
         let rows = page.builds.iter().map(|build| &build.row);
         // Anybody can name a build id, so the identity must be the call's.
         let calls = rows.clone().filter(|row| row.tool == CALL_TOOL);

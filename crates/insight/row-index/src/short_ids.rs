@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use bbb_rows::InvocationAttemptId;
+
 use crate::{BuildFilter, Error, Result, RowIndex};
 
 /// The length of a short id or hash.
@@ -14,15 +16,17 @@ const MAX_SEARCHED_ROWS: u64 = 100_000;
 
 impl RowIndex {
     /// The whole id of the build with this short id. Any other text matches nothing, because it may
-    /// be the whole id of a build that has yet to start.
+    /// be the whole id of a build that has yet to start. The start time of an attempt is kept.
     ///
     /// # Errors
     /// [`Error::Query`] if several builds match.
     pub async fn whole_build_id(&self, typed: &str) -> Result<Option<String>> {
-        let Some(short) = short_id(typed) else { return Ok(None) };
+        let InvocationAttemptId { invocation, start_ms } = InvocationAttemptId::parse(typed.trim());
+        let Some(short) = short_id(invocation) else { return Ok(None) };
         let filter = BuildFilter { id_prefix: Some(short), ..BuildFilter::default() };
         let builds = self.builds(&filter, None, MAX_NAMED).await?.builds;
-        only_match(typed, builds.into_iter().map(|build| build.row.invocation).collect())
+        let whole = only_match(typed, builds.into_iter().map(|it| it.row.invocation).collect())?;
+        Ok(whole.map(|id| InvocationAttemptId { invocation: &id, start_ms }.to_string()))
     }
 
     /// The whole hash of the action with this short hash, if one of the latest builds has it.

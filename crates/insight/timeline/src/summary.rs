@@ -27,6 +27,9 @@ pub struct BuildSummary {
     pub start_ms: i64,
     pub duration_ms: u64,
     pub actions: ActionTotals,
+    /// What a queued call waits for. Only the scheduler knows that, so it is set afterwards.
+    #[serde(skip)]
+    pub wait_reason: Option<String>,
 }
 
 impl BuildSummary {
@@ -53,12 +56,17 @@ impl BuildSummary {
             start_ms: events.start_ms.try_into().unwrap_or(0),
             duration_ms: events.duration_ms(),
             actions,
+            wait_reason: None,
         }
     }
 
     /// The summary of a build that is known only from its rows.
     pub fn of_index(build: bbb_row_index::Build) -> Self {
         let row = build.row;
+        // The row of a running build is as old as its last event.
+        let is_running = row.status == BuildStatus::Running;
+        let age_us =
+            if is_running { bbb_rows::Timestamp::now().micros_since(row.started) } else { 0 };
         Self {
             id: row.invocation,
             status: row.status,
@@ -82,8 +90,9 @@ impl BuildSummary {
                 group: if build.synthesised { row.build_id } else { row.build_group },
             },
             start_ms: row.started.0 / 1000,
-            duration_ms: row.wall_us / 1000,
+            duration_ms: row.wall_us.max(age_us) / 1000,
             actions: build.totals,
+            wait_reason: None,
         }
     }
 

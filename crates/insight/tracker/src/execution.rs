@@ -376,7 +376,7 @@ impl Executions {
     ) {
         execution.compare_with_reuse(&ending, &*self.observer);
         if let Some(call) = execution.call.take() {
-            ending.end_call(call, execution.key.action.function());
+            ending.end_call(call, execution.key.action.function(), execution.row.timeout_us > 0);
         }
         let mut overlapping = lock(&self.unfinished).remove(id, &execution);
         let Execution { key, mut row, client, hashes, mut cause, queue, phases, .. } = execution;

@@ -254,7 +254,7 @@ fn details(viewed: &ViewedAction, made_with: &ResultProvenance) -> KeyValues {
             format::bytes(row.input_bytes)
         );
         pairs = pairs
-            .row("Worker", html! { @if !row.worker.is_empty() { a href=[viewed.sees_cluster.then(|| urls::node(&row.worker))] { (row.worker) } } })
+            .row("Worker", html! { @if !row.worker.is_empty() { a href=[&viewed.worker_url] { (row.worker) } } })
             .row("Attempts", row.attempts)
             .optional("Expected", scheduler_estimate(row))
             .optional("Queued because", (row.queue_cause != QueueCause::Unknown).then(|| row.queue_cause.doc()))

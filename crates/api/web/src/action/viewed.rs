@@ -37,6 +37,8 @@ pub(super) struct ViewedAction {
     pub(super) live: Option<LiveAction>,
     /// Whether the visitor may open the pages of nodes, and the explanation of a miss.
     pub(super) sees_cluster: bool,
+    /// The page of the worker in `row`, unless the visitor may not open it or the node is gone.
+    pub(super) worker_url: Option<Url>,
 }
 
 impl ViewedAction {
@@ -75,7 +77,13 @@ impl ViewedAction {
             .with("build", build.unwrap_or_default())
             .with("at", request.url.get("at").unwrap_or_default());
         let sees_cluster = !request.is_restricted();
-        Ok(Self { address, url, action, result, row, live, sees_cluster })
+        let has_page = |worker: &&String| {
+            bbb_scheduler::is_external(worker)
+                || request.site.cluster.nodes().iter().any(|node| node.name == **worker)
+        };
+        let worker = row.as_ref().filter(|_| sees_cluster).map(|row| &row.worker);
+        let worker_url = worker.filter(has_page).map(|worker| urls::node(worker));
+        Ok(Self { address, url, action, result, row, live, sees_cluster, worker_url })
     }
 
     /// The last time that two executions gave different outputs.

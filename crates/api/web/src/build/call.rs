@@ -75,6 +75,9 @@ pub(super) async fn failure(request: &PageRequest, call: &Invocation) -> Option<
         Some(0) => "The command exited with 0, but run failed afterwards; its own output says why"
             .to_owned(),
         Some(code) if call.events.exit_name.is_empty() => format!("The exit code is {code}"),
+        _ if call.events.exit_name == bbb_build_events::TIMED_OUT_NAME => {
+            "The command was interrupted at its timeout".to_owned()
+        }
         None if call.source == BuildSource::Requests => {
             "No further details are recorded".to_owned()
         }

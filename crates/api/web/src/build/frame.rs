@@ -46,6 +46,12 @@ pub(super) fn respond(
     view: &impl Serialize,
     draw: impl FnOnce(Page) -> Page,
 ) -> PageResult {
+    // A call has no actions, targets or tests, and its overview has the builds that do.
+    let is_of_actions =
+        matches!(tab, Tab::Targets | Tab::Tests | Tab::Actions | Tab::Timing | Tab::Cache);
+    if build.is_call() && is_of_actions && !request.wants_json {
+        return request.redirect(&urls::build(build.id()));
+    }
     let build_attempts = if request.is_restricted() { &[][..] } else { &build.attempts };
     let framed = BuildPageView { build, build_attempts, view };
     request.respond(&framed, |_| draw(heading(request, build, build_attempts, tab)))
@@ -140,7 +146,8 @@ fn heading(
     };
     Page::new(Nav::Builds, summary.title())
         .crumb("Builds", &urls::build_list())
-        .meta(labels::build(summary.status))
+        .meta(labels::summary(summary))
+        .meta(summary.wait_reason.as_deref().unwrap_or_default())
         .meta(format::millis(summary.duration_ms))
         .meta(format::time(summary.start_ms))
         .meta(html! { @if !summary.identity.is_empty() {

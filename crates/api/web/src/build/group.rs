@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{frame, labels};
 use crate::error::Error;
 use crate::request::{PageRequest, PageResult};
-use crate::urls;
+use crate::{live, urls};
 
 const PAGE_BUILDS: usize = 100;
 
@@ -29,7 +29,8 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let group = request.param("group").trim();
     let filter = BuildFilter { group: Some(group.to_owned()), ..BuildFilter::default() };
     let found = request.site.index.builds(&filter, request.url.get("cursor"), PAGE_BUILDS).await?;
-    let builds: Vec<_> = found.builds.into_iter().rev().map(BuildSummary::of_index).collect();
+    let mut builds: Vec<_> = found.builds.into_iter().rev().map(BuildSummary::of_index).collect();
+    live::mark_queued(&request.site, &mut builds).await;
     let Some(start_ms) = builds.first().map(|build| build.start_ms).filter(|_| !group.is_empty())
     else {
         let hint = "Builds form a group when they have the same --build_metadata=BUILD_URL=….";
@@ -45,11 +46,7 @@ fn draw(request: &PageRequest, view: &BuildGroupView<'_>) -> Page {
     let sum = |value: fn(&BuildSummary) -> u64| {
         view.builds.iter().map(value).fold(0, u64::saturating_add)
     };
-    let worst = view
-        .builds
-        .iter()
-        .map(|build| labels::build(build.status))
-        .min_by_key(|label| label.urgency());
+    let worst = view.builds.iter().map(labels::summary).min_by_key(|label| label.urgency());
     let actions = sum(BuildSummary::action_count);
     let figures = Figures::new()
         .figure("Builds", view.builds.len(), "")
@@ -85,7 +82,7 @@ fn table(view: &BuildGroupView<'_>) -> Table {
         let offset_ms = build.start_ms.abs_diff(view.start_ms);
         table.row(&[
             &labels::build_cell(build, &urls::build(&build.id)),
-            &html! { svg.interval.(labels::build(build.status).tone.class()) aria-hidden="true" {
+            &html! { svg.interval.(labels::summary(build).tone.class()) aria-hidden="true" {
                 rect x=(format!("{:.1}%", percent(offset_ms))) height="100%" rx="2"
                     width=(format!("{:.1}%", percent(build.duration_ms).max(1.0))) {}
             } },

@@ -15,6 +15,7 @@ use bbb_misses::Misses;
 use bbb_reapi::REQUEST_METADATA_HEADER;
 use bbb_row_index::Attempts;
 use bbb_rows::{BuildStatus, InvocationAttemptId, Timestamp};
+use bbb_scheduler::OperationState;
 use bbb_timeline::{ActionConverter, ActionSet, BuildSummary};
 use http::StatusCode;
 use serde::Serialize;
@@ -126,6 +127,9 @@ impl Invocation {
         {
             found = Self::load(site, &id).await?;
         }
+        if let Some(build) = &mut found {
+            live::mark_queued(site, std::slice::from_mut(&mut build.summary)).await;
+        }
         if let Some(Self { events, call_output, .. }) = &mut found
             && events.is_call
             && request.visitor.sees_private(&events.instance, (&events.identity, &events.scope))
@@ -138,8 +142,8 @@ impl Invocation {
         if !visible.contains(&build.summary.instance) {
             return Ok(None);
         }
-        let is_hidden = |state: &bbb_scheduler::OperationState| {
-            *state.invocation == *build.id() && !visible.contains(state.key.instance.as_str())
+        let is_hidden = |state: &OperationState| {
+            build.has_submitted(state) && !visible.contains(state.key.instance.as_str())
         };
         let has_hidden_live_action = !live::search(site, is_hidden, 1).await.actions.is_empty();
         let id = build.id_in_index();
@@ -153,6 +157,16 @@ impl Invocation {
     /// The id under which the index has the rows of this attempt.
     pub(super) fn id_in_index(&self) -> &str {
         if self.indexed_id.is_empty() { self.id() } else { &self.indexed_id }
+    }
+
+    /// Whether an operation is one of its actions. A call is no action of itself, and another
+    /// identity cannot add to a build whose events have a verified owner.
+    pub(super) fn has_submitted(&self, state: &OperationState) -> bool {
+        let (owner, sender) = (&self.summary.identity, &state.description.identity);
+        let is_owned = self.source != BuildSource::Requests && !owner.is_empty();
+        *state.invocation == *self.id()
+            && !bbb_tracker::is_call(state)
+            && (!is_owned || sender.is_empty() || sender == owner)
     }
 
     /// Whether the row index knows this attempt yet.
@@ -410,7 +424,8 @@ fn find_own_attempt(
 fn unrecorded_actions_warning(count: u64) -> String {
     format!(
         "Bazel counts {count} remote runs and cache hits, but this cluster has recorded none under the build's id. \
-         Either they went to another server, or a proxy dropped the header {REQUEST_METADATA_HEADER}. \
+         Either they went to another server, or came from another identity than the build events, \
+         or a proxy dropped the header {REQUEST_METADATA_HEADER}. \
          nginx does that unless it has the setting ignore_invalid_headers off."
     )
 }

@@ -61,6 +61,12 @@ pub(super) fn build(status: BuildStatus) -> StatusLabel {
     StatusLabel::new(tone, word)
 }
 
+/// Like [`build`], but tells a queued call from a running one.
+pub(super) fn summary(summary: &BuildSummary) -> StatusLabel {
+    let queued = StatusLabel::new(Tone::Waiting, "Queued");
+    if summary.wait_reason.is_some() { queued } else { build(summary.status) }
+}
+
 pub(super) fn target(status: TargetStatus) -> StatusLabel {
     match status {
         TargetStatus::Pending => StatusLabel::new(Tone::Waiting, "Pending"),
@@ -142,7 +148,7 @@ pub(super) fn why_cell(request: &PageRequest, build: &str, action: &Action) -> M
 pub(super) fn build_cell(summary: &BuildSummary, url: &Url) -> Markup {
     let origin = &summary.origin;
     html! {
-        (build(summary.status).icon())
+        (self::summary(summary).icon())
         a href=(url) { (summary.title()) }
         span.sub { (joined(&[&origin.user, &origin.branch, format::short(&origin.commit)])) }
     }

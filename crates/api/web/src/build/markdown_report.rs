@@ -114,11 +114,7 @@ fn status_section(build: &Invocation, counts: &[String], links: &Links) -> Docum
     let summary = &build.summary;
     let origin = &summary.origin;
     let mut document = Document::new(STATUS_BYTES);
-    document.push(&format!(
-        "## {}: {}",
-        labels::build(summary.status).text,
-        code(&summary.title())
-    ));
+    document.push(&format!("## {}: {}", labels::summary(summary).text, code(&summary.title())));
     let mut summary_parts = vec![format::millis(summary.duration_ms)];
     summary_parts.extend(counts.iter().map(|count| markdown::words(count)));
     let sources = [&format::clip(&origin.branch, 80), format::short(&origin.commit)];

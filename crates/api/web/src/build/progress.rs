@@ -74,7 +74,7 @@ pub(super) async fn abandoned(site: &Site, build: &Invocation) -> Vec<Action> {
     {
         return Vec::new();
     }
-    let is_own = |state: &OperationState| *state.invocation == *build.id();
+    let is_own = |state: &OperationState| build.has_submitted(state);
     let found = search_unstarted(&*site.dispatch, is_own, live::MAX_SEARCHED_ACTIONS);
     let queued = timeout(live::MAX_WAIT, found).await.unwrap_or_default().actions;
     let cancel = |action| Action { progress: None, status: CANCELLED, ..action };
@@ -97,7 +97,7 @@ async fn search(site: &Site, build: &Invocation, limit: usize) -> LiveActions {
     if !may_have_live_actions {
         return LiveActions::default();
     }
-    live::search(site, |state| *state.invocation == *build.id(), limit).await
+    live::search(site, |state| build.has_submitted(state), limit).await
 }
 
 /// Converts live actions to [`Action`]s that end now, so that lists and the timeline can show both

@@ -44,7 +44,9 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     let unfinished = progress::read(&request.site, &build).await;
     let timeline =
         timeline_loader::load(&request.site, &request.visitor, &build, &unfinished.actions).await?;
-    let headlines = if build.is_running() || !unfinished.actions.is_empty() {
+    let headlines = if build.is_call() {
+        Vec::new()
+    } else if build.is_running() || !unfinished.actions.is_empty() {
         progress::headlines(&request, &build, &unfinished).await
     } else {
         time_spent::of_timeline(&request, &build, &timeline).into_iter().collect()

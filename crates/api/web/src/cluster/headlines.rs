@@ -59,14 +59,28 @@ fn healthy_nodes(state: &ClusterState) -> (Tone, String) {
     let worst =
         [Tone::Bad, Tone::Warn, Tone::Neutral].into_iter().find(|tone| tones.contains(tone));
     let healthy = tones.iter().filter(|tone| **tone == Tone::Good).count();
+    let lost = &state.lost_machines;
     let text = match (healthy, tones.len()) {
+        (1.., _) if !lost.is_empty() => {
+            format!(
+                "{} {} healthy",
+                format::plural(healthy as u64, "node"),
+                is_or_are(healthy as u64)
+            )
+        }
         (1, 1) => "The only node is healthy".to_owned(),
         (0, _) => "No node is healthy".to_owned(),
         (2, 2) => "Both nodes are healthy".to_owned(),
         (_, all) if healthy == all => format!("All {all} nodes are healthy"),
         (_, all) => format!("{healthy} of {all} nodes {} healthy", is_or_are(healthy as u64)),
     };
-    (worst.unwrap_or(Tone::Good), text)
+    let named = match lost.len() {
+        0 => return (worst.unwrap_or(Tone::Good), text),
+        1..=MAX_NAMED => lost.join(", "),
+        count => format!("{count} machines"),
+    };
+    let tone = if worst == Some(Tone::Bad) { Tone::Bad } else { Tone::Warn };
+    (tone, format!("{text}, and the cluster has lost {named}"))
 }
 
 /// A clause about busy slots, queued actions and calls.

@@ -99,7 +99,7 @@ async fn history(site: &Site) -> Result<RecentBuilds, bbb_row_index::Error> {
         truncated: hour.truncated,
     };
     let latest = site.index.builds(&BuildFilter::default(), None, MAX_ROWS).await?.builds;
-    Ok(RecentBuilds { last_hour, latest: latest.into_iter().map(Into::into).collect() })
+    Ok(RecentBuilds { last_hour, latest: BuildListEntry::all(site, latest).await })
 }
 
 fn draw(view: &OverviewView) -> Page {
@@ -127,7 +127,7 @@ fn draw(view: &OverviewView) -> Page {
         }
         div.stack #setup {
             @if !is_new { details { summary { "Connect a build" } div.stack { (first_build(view)) } } }
-            @if state.nodes.len() == 1 {
+            @if state.nodes.len() == 1 && state.lost_machines.is_empty() {
                 details open[is_new] { summary { "Add more nodes" } div.stack { (more_nodes(view)) } }
             }
             @if let Some(line) = &view.worker_command {

@@ -22,6 +22,9 @@ const MAX_ACTION_QUEUES: usize = 100;
 #[derive(Default, Serialize)]
 pub(super) struct ClusterState {
     pub(super) nodes: Vec<NodeSummary>,
+    /// The names of the machines that the cluster has lost.
+    #[serde(skip)]
+    pub(super) lost_machines: Vec<String>,
     pub(super) external_workers: Vec<ExternalWorker>,
     pub(super) runners: Vec<RunnerSummary>,
     /// The front page's JSON lists these under `attention`.
@@ -59,10 +62,11 @@ impl ClusterState {
         let mut nodes = site.cluster.nodes();
         nodes.sort_by(|left, right| left.name.cmp(&right.name));
         let mut findings = site.cluster.findings();
+        let lost_machines = site.cluster.lost_machines();
         let Ok(Ok(snapshot)) = timeout(MAX_WAIT, site.dispatch.snapshot()).await else {
             let slots = nodes.iter().map(|node| u64::from(node.slots)).sum();
             let work = WorkCounts { slots, ..WorkCounts::default() };
-            return Self { nodes, findings, work, ..Self::default() };
+            return Self { nodes, lost_machines, findings, work, ..Self::default() };
         };
         // The scheduler's numbers are newer than those that the nodes reported.
         let workers: HashMap<_, _> =
@@ -85,6 +89,7 @@ impl ClusterState {
         let external = snapshot.workers.iter().filter(|worker| is_external(&worker.offer.name));
         Self {
             nodes,
+            lost_machines,
             external_workers: external.map(ExternalWorker::from).collect(),
             runners: RunnerSummary::all(&snapshot),
             findings,

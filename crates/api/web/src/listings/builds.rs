@@ -1,13 +1,13 @@
 //! The table of builds on the front page and on `/i`, and the JSON form of its entries.
 
-use bbb_html::{Column, Table, Url, format, status_icon};
+use bbb_html::{Column, Table, Tone, Url, format, status_icon};
 use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
 use maud::{Markup, html};
 use serde::Serialize;
 
 use super::cells::{first_non_empty, quiet_link};
 use super::statuses::build_status;
-use crate::urls;
+use crate::{live, site::Site, urls};
 
 /// One line of a list of builds.
 #[derive(Serialize)]
@@ -36,6 +36,9 @@ pub(crate) struct BuildListEntry {
     tests_failed_to_build: u64,
     tests_skipped: u64,
     has_events: bool,
+    /// Whether it is a call that waits for a worker.
+    #[serde(skip)]
+    is_queued: bool,
 }
 
 impl From<bbb_row_index::Build> for BuildListEntry {
@@ -69,11 +72,24 @@ impl From<bbb_row_index::Build> for BuildListEntry {
             tests_failed_to_build: row.tests_failed_to_build,
             tests_skipped: row.tests_skipped,
             has_events: !build.synthesised,
+            is_queued: false,
         }
     }
 }
 
 impl BuildListEntry {
+    /// The entries of `builds`, for which the scheduler says which calls are queued.
+    pub(crate) async fn all(site: &Site, builds: Vec<bbb_row_index::Build>) -> Vec<Self> {
+        let mut entries = Vec::from_iter(builds.into_iter().map(Self::from));
+        let open = entries.iter().filter(|entry| live::is_open_call(&entry.tool, entry.status));
+        let ids = open.map(|entry| &*entry.id).collect();
+        let queued = live::queued_calls(site, ids).await;
+        for entry in &mut entries {
+            entry.is_queued = queued.contains_key(&entry.id);
+        }
+        entries
+    }
+
     /// Such as `1 test failed, 2 tests failed to build`.
     fn failed_tests(&self) -> String {
         let unbuilt = self.tests_failed_to_build;
@@ -113,7 +129,8 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
     ];
     let mut table = Table::new("Builds", columns);
     for build in builds {
-        let (tone, label) = build_status(build.status);
+        let (tone, label) =
+            if build.is_queued { (Tone::Waiting, "Queued") } else { build_status(build.status) };
         let title = html! {
             (status_icon(tone, label)) a href=(build.url) { (build.title()) }
             @if build.tests_failed > 0 {
@@ -130,11 +147,16 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
                 a.quiet href=(urls::build_list().with("commit", &build.commit)) { code.muted { (format::short(&build.commit)) } }
             }
         };
-        let hit_rate = if build.tool == CALL_TOOL {
-            html! { span.muted { (format::NONE) } }
+        let duration = format::millis(build.duration_ms);
+        let (hit_rate, duration) = if build.tool == CALL_TOOL {
+            (html! { span.muted { (format::NONE) } }, html! { (duration) })
         } else {
             let lookups = build.cache_hits + build.cache_misses;
-            quiet_link(&build.url.join("cache"), format::percent(build.cache_hits, lookups))
+            let hit_rate = format::percent(build.cache_hits, lookups);
+            (
+                quiet_link(&build.url.join("cache"), hit_rate),
+                quiet_link(&build.url.join("timing"), duration),
+            )
         };
         table.row(&[
             &title,
@@ -146,7 +168,7 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
             },
             &branch,
             &hit_rate,
-            &quiet_link(&build.url.join("timing"), format::millis(build.duration_ms)),
+            &duration,
             &html! { span.muted { (format::ago(build.started_ms)) } },
         ]);
     }

@@ -26,6 +26,8 @@ async fn a_call_gets_the_row_of_its_end_and_names_its_output_only_privately() {
         (CallEnd::Exited(0), BuildStatus::Passed, Some(0)),
         (CallEnd::Exited(8), BuildStatus::Failed, Some(8)),
         (CallEnd::Cancelled, BuildStatus::Cancelled, Some(130)),
+        (CallEnd::TimedOut { is_own: true }, BuildStatus::Failed, Some(124)),
+        (CallEnd::TimedOut { is_own: false }, BuildStatus::Failed, Some(125)),
         (CallEnd::Failed, BuildStatus::Failed, Some(125)),
     ] {
         let node = Node::start(&Arc::new(InMemory::new()), None);

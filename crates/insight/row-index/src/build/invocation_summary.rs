@@ -3,7 +3,7 @@
 //!
 //! The Parquet files and the table `build_days` store them as JSON.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bbb_rows::{
     ActionRow, BuildStatus, InvocationAttemptId, InvocationRow, MAX_INVOCATION_ATTEMPTS, Timestamp,
@@ -15,6 +15,8 @@ use super::{ActionTotals, Build};
 
 /// The most instances that are known of the actions of one invocation id.
 const MAX_INSTANCES: usize = 16;
+/// The most identities whose sums are known. The rows of further ones count for the owner.
+const MAX_IDENTITIES: usize = 16;
 
 /// The attempts of one invocation id. Nearly every id has only one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -23,8 +25,11 @@ pub(crate) struct InvocationSummary {
     pub(crate) row: InvocationRow,
     /// Whether `row` is made from action rows, for lack of build events.
     synthesised: bool,
-    /// The sums of the action rows of all attempts.
-    pub(crate) totals: ActionTotals,
+    /// The sums of the action rows of all attempts, whoever has sent them.
+    totals: ActionTotals,
+    /// The parts of `totals` that verified identities have sent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    by_identity: BTreeMap<String, ActionTotals>,
     /// The other attempts, the earliest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     earlier: Vec<InvocationRow>,
@@ -54,17 +59,16 @@ impl InvocationSummary {
             scope: action.scope.clone(),
             ..InvocationRow::default()
         };
-        let totals = ActionTotals::of(action);
-        let action_instances = [action.instance.clone()].into();
-        Self { row, synthesised: true, totals, earlier: Vec::new(), action_instances }
+        let mut summary = Self { row, synthesised: true, ..Self::default() };
+        summary.count(action);
+        summary
     }
 
     pub(crate) fn add_action(&mut self, action: &ActionRow) {
         if self.synthesised && self.row.tool.is_empty() && !action.tool.is_empty() {
             return self.merge(Self::of_action(action));
         }
-        self.totals.add(ActionTotals::of(action));
-        self.add_instance(&action.instance);
+        self.count(action);
         if self.synthesised {
             self.row.ts = self.row.ts.max(action.ts);
             self.row.started = self.row.started.min(action.started());
@@ -74,6 +78,7 @@ impl InvocationSummary {
     /// Adds what other rows say about the same invocation id.
     pub(crate) fn merge(&mut self, other: Self) {
         self.totals.add(other.totals);
+        other.by_identity.iter().for_each(|(identity, totals)| self.add_part(identity, *totals));
         other.action_instances.iter().for_each(|instance| self.add_instance(instance));
         match (self.synthesised, other.synthesised) {
             (true, true) => {
@@ -89,7 +94,8 @@ impl InvocationSummary {
             }
             (true, false) => {
                 let action_instances = std::mem::take(&mut self.action_instances);
-                *self = Self { totals: self.totals, action_instances, ..other };
+                let by_identity = std::mem::take(&mut self.by_identity);
+                *self = Self { totals: self.totals, by_identity, action_instances, ..other };
             }
             (false, true) => {}
             (false, false) => {
@@ -106,6 +112,26 @@ impl InvocationSummary {
         of_attempts.chain(&self.action_instances).cloned().map(Some).chain(more).collect()
     }
 
+    /// The identities that have sent the build events of the attempts.
+    pub(super) fn owners(&self) -> impl Iterator<Item = &String> {
+        self.earlier.iter().chain([&self.row]).map(|row| &row.identity)
+    }
+
+    /// The sums of the other identities, if the build events have verified owners.
+    pub(super) fn strangers(&self) -> impl Iterator<Item = ActionTotals> {
+        let is_owned = !self.synthesised && self.owners().all(|owner| !owner.is_empty());
+        let others = (self.by_identity.iter())
+            .filter(move |(identity, _)| is_owned && self.owners().all(|owner| owner != *identity));
+        others.map(|(_, totals)| *totals)
+    }
+
+    /// The sums of the action rows of all attempts.
+    pub(crate) fn own_totals(&self) -> ActionTotals {
+        let mut totals = self.totals;
+        self.strangers().for_each(|part| totals.subtract(part));
+        totals
+    }
+
     /// Whether rows of earlier days can add no attempt.
     pub(super) fn is_full(&self) -> bool {
         self.earlier.len() + 1 >= MAX_INVOCATION_ATTEMPTS
@@ -113,7 +139,8 @@ impl InvocationSummary {
 
     /// A build for each attempt, the earliest first, each under its [`InvocationAttemptId`].
     pub(crate) fn into_builds(self) -> Vec<Build> {
-        let Self { row, synthesised, totals, earlier, .. } = self;
+        let totals = self.own_totals();
+        let Self { row, synthesised, earlier, .. } = self;
         if earlier.is_empty() {
             return vec![Build { row: normalized(row), synthesised, totals }.completed()];
         }
@@ -125,6 +152,21 @@ impl InvocationSummary {
         let build =
             |row| Build { totals: reported_totals(&row), row: normalized(row), synthesised };
         renamed.chain([row]).map(build).collect()
+    }
+
+    fn count(&mut self, action: &ActionRow) {
+        let totals = ActionTotals::of(action);
+        self.totals.add(totals);
+        self.add_part(&action.identity, totals);
+        self.add_instance(&action.instance);
+    }
+
+    fn add_part(&mut self, identity: &str, totals: ActionTotals) {
+        if let Some(part) = self.by_identity.get_mut(identity) {
+            part.add(totals);
+        } else if !identity.is_empty() && self.by_identity.len() < MAX_IDENTITIES {
+            self.by_identity.insert(identity.to_owned(), totals);
+        }
     }
 
     fn add_instance(&mut self, instance: &str) {

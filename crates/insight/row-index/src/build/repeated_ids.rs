@@ -4,7 +4,7 @@
 //! Each row that the index returns names its attempt by an [`InvocationAttemptId`], so no reader
 //! has to know that ids can repeat.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bbb_row_archive::{LookupKey, invocation_of};
 use bbb_rows::{
@@ -80,6 +80,18 @@ pub(crate) fn stored_key(key: &LookupKey) -> LookupKey {
         }
         other => other.clone(),
     }
+}
+
+/// Those of `ids` that share their invocation id with another attempt.
+pub(crate) fn among(db: &Connection, ids: Vec<String>) -> rusqlite::Result<HashSet<String>> {
+    let mut select = db.prepare_cached("SELECT 1 FROM runs WHERE invocation = ?")?;
+    let mut repeated = HashSet::new();
+    for id in ids {
+        if select.exists([InvocationAttemptId::parse(&id).invocation])? {
+            repeated.insert(id);
+        }
+    }
+    Ok(repeated)
 }
 
 /// Normalises branch and repository in stored test rows, so that they match their builds.

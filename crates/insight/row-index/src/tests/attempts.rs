@@ -225,3 +225,22 @@ async fn finds_labels_by_their_name_or_a_part() {
         ([labels[0].into()].into(), [labels[1].into()].into())
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_build_with_a_verified_owner_has_no_rows_of_another_identity() {
+    let rig = Rig::new();
+    let by = |identity: &str, id, n| ActionRow { identity: identity.into(), ..action(id, n) };
+    for id in ["owned", "eventless"] {
+        rig.write([by("pr", id, 1), by("dev", id, 2), by("pr", id, 4)]).await;
+    }
+    rig.write([InvocationRow { identity: "dev".into(), ..invocation("owned", "dan", 0) }]).await;
+    for _ in ["from segments", "from day files"] {
+        let index = rig.synced().await;
+        assert_eq!(index.actions_of("owned").await.unwrap(), [by("dev", "owned", 2)]);
+        assert_eq!(index.actions_of("eventless").await.unwrap().len(), 3);
+        for (id, exec_us) in [("owned", 2), ("eventless", 7)] {
+            assert_eq!(index.build(id).await.unwrap().unwrap().totals.exec_us, exec_us);
+        }
+        rig.compact().await;
+    }
+}

@@ -45,3 +45,19 @@ async fn the_last_hour_counts_a_call_for_the_builds_of_its_command() {
     let hour = rig.synced().await.last_hour().await.unwrap();
     assert_eq!((hour.builds(), hour.failed(), hour.sum(|it| it.executed)), (2, 0, 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_last_hour_has_the_time_of_calls_and_of_each_attempt() {
+    let rig = Rig::new();
+    let ago = |seconds: i64| Timestamp(Timestamp::now().0 - seconds * 1_000_000);
+    for (age_s, exec_us) in [(4000, 100), (60, 20), (30, 3)] {
+        let (started, ts) = (ago(age_s), ago(age_s - 10));
+        let attempt =
+            InvocationRow { started, ts, wall_us: 10_000_000, ..invocation("a", "ann", 0) };
+        rig.write([InvocationRow { command: "build".into(), ..attempt }]).await;
+        rig.write([ActionRow { ts: ago(age_s - 5), exec_us, ..action("a", 1) }]).await;
+    }
+    rig.write([ActionRow { ts: ago(1), exec_us: 7, ..call("call", 0) }]).await;
+    let hour = rig.synced().await.last_hour().await.unwrap();
+    assert_eq!((hour.sum(|it| it.exec_us), hour.sum(|it| it.call_us)), (23, 7));
+}

@@ -13,6 +13,7 @@ async fn eight_digits_name_one_build_and_no_other_text_does() {
     for (typed, whole) in [
         ("0000000A", Some(ids[0])),
         ("0000000c", Some(ids[4])),
+        ("0000000a~1728000000000", Some("0000000a-1~1728000000000")),
         ("0000000a-", None),
         ("build-12", None),
     ] {

@@ -43,9 +43,12 @@ impl OperationOutcome {
     }
 
     /// Ends the build of a call, unless the outcome is not known.
-    pub(super) fn end_call(&self, call: RecordedCall, function: Function) {
+    pub(super) fn end_call(&self, call: RecordedCall, function: Function, has_own_timeout: bool) {
         let end = match &self.result {
             _ if self.status == Code::Cancelled as i32 => CallEnd::Cancelled,
+            _ if self.status == Code::DeadlineExceeded as i32 => {
+                CallEnd::TimedOut { is_own: has_own_timeout }
+            }
             _ if self.status != Code::Ok as i32 => CallEnd::Failed,
             Some(result) => CallEnd::Exited(result.exit_code),
             None => return,
