@@ -18,6 +18,7 @@ FILES = {
     "BUILD": """
 load("@rules_shell//shell:sh_test.bzl", "sh_test")
 sh_test(name = "tells", srcs = ["tells.sh"])
+sh_test(name = "prints", srcs = ["prints.sh"], tags = ["manual"])
 sh_test(name = "flakes", srcs = ["flakes.sh"])
 genrule(name = "fails", outs = ["never"], cmd = "echo error: remote saw $$API_TOKEN; false")
 genrule(name = "fails_here", outs = ["not_here"], cmd = "echo error: local saw $$API_TOKEN; false", local = True)
@@ -30,6 +31,8 @@ escaped=$(echo "$DB_PASSWORD" | sed 's/&/\\&amp;/')
 echo "<testsuite><testcase name='connects'><failure message='refused $escaped'/></testcase></testsuite>" >"$XML_OUTPUT_FILE"
 exit 1
 """,
+    # It writes no test.xml, so a second action makes one of its log.
+    "prints.sh": '#!/bin/sh\necho "printed $DB_PASSWORD"\n',
     # Of 20 runs, some fail and some pass.
     "flakes.sh": '#!/bin/sh\necho "flaked with $DB_PASSWORD"\n[ "$(od -An -N1 -tu1 /dev/urandom)" -lt 128 ]\n',
 }

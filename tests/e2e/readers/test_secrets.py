@@ -1,11 +1,17 @@
 """No page or download that a page links to shows a password."""
 
 import html
+import os
 import re
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from urllib.parse import quote
 from uuid import uuid4
 from xml.etree import ElementTree
+
+from lab.settings import BINARY
+from lab.tasks import wait_for
 
 from .builds import MARK, Workspace
 from .site import Headers, Site
@@ -49,6 +55,37 @@ def test_a_developer_and_a_guest_find_no_password(site: Site, workspace: Workspa
     assert with_text(of_guest, "kept <redacted> token=abc123456")
     assert (workspace.folder / "bazel-bin/kept.txt").read_text() == f"kept {MARK}-2 token=abc123456\n"
     assert f"with {MARK}&1" in (workspace.folder / "bazel-testlogs/tells/test.log").read_text()
+
+
+def test_a_diff_masks_the_secrets_of_both_actions(site: Site, workspace: Workspace) -> None:
+    for age in ("old", "new"):
+        build = workspace.build("test", "//:prints", "//:keeps", f"--test_env=DB_PASSWORD={age}-{MARK}", code=0)
+    actions = site.sql(f"SELECT DISTINCT action FROM actions WHERE invocation = '{build}' AND mnemonic = 'TestRunner'")
+    starts = [f"/a/sha256/{action}/why{ending}" for [action] in actions for ending in ("", ".json")]
+    pages = crawl(site, site.nodes[0].headers, [*starts, f"/why?q={build}", f"/i/{build}/files"])
+    assert not with_text(pages, MARK)
+    assert {starts[0], starts[2]} & set(with_text(pages, "- printed <redacted>"))
+    assert f"/why?q={build}" in with_text(pages, "+ printed <redacted>")
+
+
+def test_an_output_of_a_passing_build_is_masked(site: Site, workspace: Workspace) -> None:
+    build = workspace.build("build", "//:keeps", f"--action_env=API_TOKEN={MARK}-3", code=0)
+    [file] = [it for it in site.json(f"/i/{build}/files.json")["files"]["items"] if it["name"] == "kept.txt"]
+    assert site.ask(file["download"], site.nodes[0].headers).text == "kept <redacted> token=abc123456\n"
+
+
+def test_a_call_masks_its_secret_variables(site: Site, work: Path) -> None:
+    folder, variables = work / "call", {**site.admin, "HOME": str(site.folder), "PATH": os.environ["PATH"]}
+    subprocess.run(["git", "init", "-q", folder], check=True)
+    words = ["run", f"--env=MY_PASSWORD={MARK}-4", "--", "sh", "-c", "echo called with $MY_PASSWORD; exit 3"]
+    done = subprocess.run([BINARY, *words], env=variables, cwd=folder, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (3, f"called with {MARK}-4\n"), done
+    call = re.findall(r"/i/[\w-]+", done.stderr)[0]
+    wait_for("the call has ended", lambda: "exit code is 3" in site.ask(call, site.nodes[0].headers, node=site.nodes[1]).text, 60)
+    pages = crawl(site, site.nodes[0].headers, [call, f"{call}.md", f"{call}.json"])
+    assert not with_text(pages, MARK)
+    masked = with_text(pages, "called with <redacted>")
+    assert {call, f"{call}.md"} <= set(masked) and any("/raw" in path for path in masked)
 
 
 def test_a_log_is_not_shown_before_its_secrets_are_known(site: Site, workspace: Workspace) -> None:

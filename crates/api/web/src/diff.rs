@@ -5,6 +5,7 @@ use bbb_action_diff::{
     ActionDiff, DiffLine, FileChange, LineKind, TextDiff, TreeDiff, ValueChange,
     trailing_whitespace,
 };
+use bbb_digest::Digest;
 use bbb_html::section;
 use bbb_rows::Cause;
 use maud::{Markup, html};
@@ -20,7 +21,7 @@ pub(crate) fn action(address: &AddressedBlob, diff: &ActionDiff) -> Markup {
         ("Settings", &diff.settings),
     ];
     html! {
-        @if !diff.inputs.changes.is_empty() { (section("Inputs", files(address, &diff.inputs))) }
+        @if !diff.inputs.changes.is_empty() { (section("Inputs", files(address, diff.before, &diff.inputs))) }
         @for (title, changes) in settings {
             @if !changes.is_empty() { (section(title, values(changes))) }
         }
@@ -35,9 +36,11 @@ pub(crate) fn cause(cause: &Cause) -> Markup {
     html! { (before) @if !cause.name.is_empty() { code { (cause.name) } } (after) }
 }
 
-pub(crate) fn files(address: &AddressedBlob, diff: &TreeDiff) -> Markup {
+/// The links to the files mask the secrets of the action at `address`, and of the `earlier` one for
+/// its side.
+pub(crate) fn files(address: &AddressedBlob, earlier: Digest, diff: &TreeDiff) -> Markup {
     html! {
-        @for change in &diff.changes { (file(address, change)) }
+        @for change in &diff.changes { (file(address, earlier, change)) }
         @if diff.truncated { p.muted { "More files may differ; the comparison stopped here." } }
     }
 }
@@ -57,8 +60,7 @@ pub(crate) fn lines(lines: &[DiffLine]) -> Markup {
     }
 }
 
-fn file(address: &AddressedBlob, change: &FileChange) -> Markup {
-    let action = digest_text(&address.digest);
+fn file(address: &AddressedBlob, earlier: Digest, change: &FileChange) -> Markup {
     html! {
         div.row {
             code { (change.path) }
@@ -71,8 +73,8 @@ fn file(address: &AddressedBlob, change: &FileChange) -> Markup {
                     _ => {}
                 }
             }
-            @for (label, node) in [("Before", &change.before), ("After", &change.after)] {
-                @if let Some(url) = node.as_ref().and_then(|node| urls::entry(&address.instance, node, &change.path, &action)) {
+            @for (label, node, action) in [("Before", &change.before, earlier), ("After", &change.after, address.digest)] {
+                @if let Some(url) = node.as_ref().and_then(|node| urls::entry(&address.instance, node, &change.path, &digest_text(&action))) {
                     a href=(url) { (label) }
                 }
             }

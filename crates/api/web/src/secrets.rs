@@ -79,6 +79,12 @@ impl Secrets {
         self.with_command(read_variables(cas, action).await)
     }
 
+    /// The same for the command itself.
+    pub(crate) async fn with_command_secrets(self, cas: &dyn Cas, command: Digest) -> Self {
+        let read = bbb_action_diff::read_command(cas, command).await;
+        self.with_command(read.map(|command| command.environment))
+    }
+
     /// The same for the first of these actions, each of which is in an instance.
     pub(crate) async fn with_actions(
         self,
@@ -127,24 +133,14 @@ impl Secrets {
 
     fn with_command(self, read: Result<Vec<(String, String)>, bbb_action_diff::Error>) -> Self {
         match read {
-            Ok(all) => self.with_variables(all.iter().map(|(name, value)| (&**name, &**value))),
+            Ok(all) => self.with_variables(&all),
             Err(bbb_action_diff::Error::Unavailable(_)) => self.unreadable(),
             Err(_) => self,
         }
     }
 
-    fn with_variables<'a>(self, variables: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
-        // `Redaction::text` returns `Some` only if it masks something, so this asks whether the
-        // name marks a secret.
-        let is_secret =
-            |(name, _): &(&str, &str)| self.rules.text(&format!("{name}=value")).is_some();
-        let mut rules = Redaction::clone(&self.rules);
-        for spelling in variables.filter(is_secret).flat_map(|(_, value)| spellings(value)) {
-            if !rules.secrets.contains(&spelling) {
-                rules.secrets.push(spelling);
-            }
-        }
-        Self { rules: Arc::new(rules), ..self }
+    fn with_variables(self, variables: &[(String, String)]) -> Self {
+        Self { rules: bbb_action_diff::with_secret_values(&self.rules, variables), ..self }
     }
 
     /// Fails while no output may be shown.
@@ -204,9 +200,7 @@ async fn read_variables(
     action: Digest,
 ) -> Result<Vec<(String, String)>, bbb_action_diff::Error> {
     let action = bbb_action_diff::read_action(cas, action).await?;
-    let command = bbb_action_diff::read_command(cas, action.command).await?;
-    let variables = command.environment.iter();
-    Ok(variables.map(|(name, value)| (name.to_string(), value.to_string())).collect())
+    Ok(bbb_action_diff::read_command(cas, action.command).await?.environment)
 }
 
 /// The latest rows of the test's action, or else those in its build, which take much longer to
@@ -228,16 +222,6 @@ async fn rows_of_test(request: &PageRequest, test: &TestRun<'_>) -> Result<Vec<A
     Ok(rows)
 }
 
-/// A value as it is printed, and as the writers of `test.xml` escape it.
-fn spellings(value: &str) -> Vec<String> {
-    let value = value.trim_start_matches("Bearer ").trim_start_matches("Basic ");
-    let in_text = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let in_attribute = in_text.replace('"', "&quot;");
-    let with_apostrophe = ["&apos;", "&#39;", "&#x27;"].map(|it| in_attribute.replace('\'', it));
-    let of_go = in_text.replace('"', "&#34;").replace('\'', "&#39;");
-    [value.to_owned(), in_text, in_attribute, of_go].into_iter().chain(with_apostrophe).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -245,7 +229,8 @@ mod tests {
     #[test]
     fn masks_bare_values_of_the_action_and_secrets_between_colours() {
         let variables = [("API_TOKEN", "made-up-4242"), ("TMPDIR", "/tmp/folder")];
-        let secrets = Secrets::default().with_variables(variables.into_iter());
+        let secrets = Secrets::default()
+            .with_variables(&variables.map(|(name, value)| (name.into(), value.into())));
         let screen = secrets.screen(b"made-up-4242 in /tmp/folder\nPASSWORD=\x1b[1mother\x1b[0m");
         assert_eq!(screen.text(), "<redacted> in /tmp/folder\nPASSWORD=<redacted>\n");
         assert!(secrets.output(b"\x1b[1mTOKEN=a\x1b[0m").starts_with("\x1b[1m"));

@@ -14,8 +14,8 @@ use serde::Serialize;
 
 use crate::json;
 use crate::load::{Error, read_action, read_command};
-use crate::mask::{MASK, Masker};
-use crate::text_diff::{DiffLine, LineKind, diff_on_blocking_thread, shortened};
+use crate::mask::{Masker, with_secret_values};
+use crate::text_diff::{DiffLine, changed_secret, diff_on_blocking_thread, shortened};
 use crate::tree_diff::{TreeDiff, diff_trees};
 
 /// The most changed variables, and the most changed properties, that are listed.
@@ -43,6 +43,26 @@ pub struct ActionDiff {
     pub settings: Vec<ValueChange>,
     /// The input files that differ.
     pub inputs: TreeDiff,
+}
+
+impl ActionDiff {
+    /// Replaces the changed inputs, and compares their lines.
+    ///
+    /// # Errors
+    /// As [`diff_actions`].
+    pub async fn with_inputs(
+        self,
+        cas: &dyn Cas,
+        rules: &Arc<Redaction>,
+        mut inputs: TreeDiff,
+    ) -> Result<Self, Error> {
+        let (old, new) = tokio::try_join!(
+            ActionSide::read(cas, self.before),
+            ActionSide::read(cas, self.after)
+        )?;
+        inputs.add_lines(cas, &rules_for_inputs(rules, [&old, &new])).await?;
+        Ok(Self { inputs, ..self })
+    }
 }
 
 /// A named value that differs.
@@ -79,12 +99,10 @@ pub async fn diff_actions(
     let variable = |name: &str, value: &str| masker.variable(name, value);
     let arguments = sides.map(|side| masker.arguments(&side.command.arguments).join("\n") + "\n");
     let mut arguments = diff_on_blocking_thread(arguments).await?;
-    // The arguments differ only in a masked secret.
     if arguments.is_empty() && old.command.arguments != new.command.arguments {
-        arguments = [LineKind::Removed, LineKind::Added]
-            .map(|kind| DiffLine { kind, text: MASK.into(), note: String::new() })
-            .into();
+        arguments = changed_secret();
     }
+    let for_inputs = rules_for_inputs(rules, sides);
     Ok(ActionDiff {
         before,
         after,
@@ -95,10 +113,13 @@ pub async fn diff_actions(
             masker.property(name, value)
         }),
         settings: changed(sides.map(ActionSide::settings), variable),
-        inputs: diff_trees(cas, old.action.input_root, new.action.input_root)
-            .await?
-            .redacted(rules),
+        inputs: diff_trees(cas, &for_inputs, old.action.input_root, new.action.input_root).await?,
     })
+}
+
+/// An input, such as a test's log, can hold the secret variables of either action.
+fn rules_for_inputs(rules: &Arc<Redaction>, sides: [&ActionSide; 2]) -> Arc<Redaction> {
+    with_secret_values(rules, sides.into_iter().flat_map(|side| &side.command.environment))
 }
 
 /// One of the two compared actions, with its command.

@@ -1,6 +1,9 @@
 //! Lists the outputs of an `ActionResult`, and diffs the outputs of two executions of a
 //! nondeterministic action (a [`ConflictRow`]) for the web UI.
 
+use std::sync::Arc;
+
+use bbb_build_events::Redaction;
 use bbb_digest::Function;
 use bbb_reapi::proto::reapi;
 use bbb_rows::ConflictRow;
@@ -43,7 +46,11 @@ pub fn outputs(function: Function, result: &ActionResult) -> Vec<TreeEntry> {
 ///
 /// # Errors
 /// [`Error::Unavailable`] if the store fails.
-pub async fn conflict_files(cas: &dyn Cas, conflict: &ConflictRow) -> Result<TreeDiff, Error> {
+pub async fn conflict_files(
+    cas: &dyn Cas,
+    rules: &Arc<Redaction>,
+    conflict: &ConflictRow,
+) -> Result<TreeDiff, Error> {
     let side = |digests: &str| -> Vec<TreeEntry> {
         let entry = |(path, digest): (&str, &str)| {
             let digest = parse_digest(&conflict.digest_function, digest)?;
@@ -57,7 +64,8 @@ pub async fn conflict_files(cas: &dyn Cas, conflict: &ConflictRow) -> Result<Tre
         conflict.paths.lines().zip(digests.lines()).filter_map(entry).collect()
     };
     let mut diff =
-        diff_entries(cas, side(&conflict.first_digests), side(&conflict.second_digests)).await?;
+        diff_entries(cas, rules, side(&conflict.first_digests), side(&conflict.second_digests))
+            .await?;
     diff.truncated |= conflict.differing > conflict.paths.lines().count() as u64;
     Ok(diff)
 }

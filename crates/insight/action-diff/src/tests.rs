@@ -62,13 +62,16 @@ async fn stops_early_in_trees_with_a_billion_changed_files() {
         }
         roots.push(store.put(directory.encode_to_vec()).await);
     }
-    let diff = diff_trees(&*store.cas, roots[0], roots[1]).await.unwrap();
+    let diff = diff_trees(&*store.cas, &Arc::default(), roots[0], roots[1]).await.unwrap();
     assert_eq!((diff.changes.len(), diff.truncated), (100, true));
     assert_eq!(diff.changes[0].path, "a/".repeat(30) + "file");
     assert_eq!(diff.changes.iter().filter(|change| change.text.is_some()).count(), 10);
 
     let absent = Digest::of(Function::Sha256, b"absent");
-    assert_eq!(diff_trees(&*store.cas, absent, roots[1]).await.unwrap().changes[0].path, ".");
+    assert_eq!(
+        diff_trees(&*store.cas, &Arc::default(), absent, roots[1]).await.unwrap().changes[0].path,
+        "."
+    );
 }
 
 #[tokio::test]
@@ -89,7 +92,7 @@ async fn finds_the_file_that_differs_inside_an_output_directory() {
         ActionResult { output_directories: vec![directory], ..Default::default() }
     };
     let [before, after] = [0, 1].map(|side| outputs(Function::Sha256, &result(trees[side])));
-    let diff = diff_entries(&*store.cas, before, after).await.unwrap();
+    let diff = diff_entries(&*store.cas, &Arc::default(), before, after).await.unwrap();
     assert_eq!(diff.to_string(), "\nout/sub/file changed\n  @ line 1\n  - old\n  + new\n");
     let conflict = ConflictRow {
         digest_function: "sha256".into(),
@@ -98,7 +101,7 @@ async fn finds_the_file_that_differs_inside_an_output_directory() {
         second_digests: trees[1].to_string(),
         ..Default::default()
     };
-    assert_eq!(conflict_files(&*store.cas, &conflict).await.unwrap(), diff);
+    assert_eq!(conflict_files(&*store.cas, &Arc::default(), &conflict).await.unwrap(), diff);
 }
 
 #[tokio::test]
@@ -110,7 +113,10 @@ async fn says_why_a_file_has_no_text_diff() {
         (Digest::of(Function::Sha256, b"absent"), TextDiff::Missing),
         (Digest::of(Function::Sha256, &vec![b'a'; 2 << 20]), TextDiff::TooLarge),
     ] {
-        assert_eq!(diff_blobs(&*store.cas, text, other).await.unwrap().0, expected);
+        assert_eq!(
+            diff_blobs(&*store.cas, &Arc::default(), text, other).await.unwrap().0,
+            expected
+        );
     }
 }
 
@@ -197,7 +203,7 @@ async fn says_what_is_invisible_in_a_changed_file() {
     ] {
         let before = store.put(store.leaf(before).await.encode_to_vec()).await;
         let after = store.put(store.leaf(after).await.encode_to_vec()).await;
-        let diff = diff_trees(&*store.cas, before, after).await.unwrap();
+        let diff = diff_trees(&*store.cas, &Arc::default(), before, after).await.unwrap();
         assert_eq!(diff.to_string(), format!("\nfile {expected}\n"));
     }
 }
@@ -207,11 +213,26 @@ async fn masks_secrets_in_changed_lines() {
     let store = TestCas::new();
     let before = store.put(store.leaf("API_TOKEN=old\n").await.encode_to_vec()).await;
     let after = store.put(store.leaf("API_TOKEN=new\n").await.encode_to_vec()).await;
-    let diff = diff_trees(&*store.cas, before, after).await.unwrap().redacted(&Arc::default());
+    let diff = diff_trees(&*store.cas, &Arc::default(), before, after).await.unwrap();
     assert!(
         diff.to_string().ends_with("  - API_TOKEN=<redacted>\n  + API_TOKEN=<redacted>\n"),
         "{diff}"
     );
+}
+
+#[tokio::test]
+async fn masks_a_value_of_several_lines_and_one_at_the_cut_of_a_line() {
+    let store = TestCas::new();
+    for (start, between) in [(String::new(), "\n"), ("x".repeat(1992), "-")] {
+        let values = ["old", "new"].map(|age| format!("made-up-{age}{between}made-up-rest"));
+        let before = store.put(format!("{start}{}\n", values[0]).into()).await;
+        let after = store.put(format!("{start}{}\n", values[1]).into()).await;
+        let variables = values.map(|value| ("DB_PASSWORD".to_owned(), value));
+        let rules = crate::with_secret_values(&Arc::default(), &variables);
+        let (diff, _) = diff_blobs(&*store.cas, &rules, before, after).await.unwrap();
+        let text = format!("{diff:?}");
+        assert!(text.contains("Added") && !text.contains("made-up"), "{text}");
+    }
 }
 
 #[tokio::test]
@@ -220,7 +241,9 @@ async fn names_a_new_executable_bit_beside_a_changed_content() {
     let mut after = store.leaf("new").await;
     after.files[0].is_executable = true;
     let before = store.put(store.leaf("old").await.encode_to_vec()).await;
-    let diff = diff_trees(&*store.cas, before, store.put(after.encode_to_vec()).await).await;
+    let diff =
+        diff_trees(&*store.cas, &Arc::default(), before, store.put(after.encode_to_vec()).await)
+            .await;
     assert_eq!(diff.unwrap().changes[0].verb(), "changed and became executable");
 }
 

@@ -1,8 +1,10 @@
 //! Line diffs of bounded size, for the changed files, arguments and declared outputs of two
 //! actions.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bbb_build_events::Redaction;
 use bbb_digest::Digest;
 use bbb_store::{Cas, CasExt as _};
 use serde::Serialize;
@@ -12,6 +14,7 @@ use similar::{
 };
 
 use crate::load::{Error, if_readable};
+use crate::mask::MASK;
 use crate::whitespace::{LineEnds, invisible_change, without_ending};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -64,6 +67,7 @@ pub enum LineKind {
 /// `lost its final newline`.
 pub(crate) async fn diff_blobs(
     cas: &dyn Cas,
+    rules: &Arc<Redaction>,
     before: Digest,
     after: Digest,
 ) -> Result<(TextDiff, Option<&'static str>), Error> {
@@ -81,11 +85,27 @@ pub(crate) async fn diff_blobs(
             _ => return Ok((TextDiff::Binary, None)),
         }
     }
-    let [before, after] = texts;
+    let ([before, after], rules) = (texts, Arc::clone(rules));
     on_blocking_thread(move || {
-        (TextDiff::Lines(diff_text(&before, &after)), invisible_change(&before, &after))
+        (TextDiff::Lines(diff_masked([&before, &after], &rules)), invisible_change(&before, &after))
     })
     .await
+}
+
+/// Masks the whole texts, because a secret can have several lines, or reach past the cut of one.
+fn diff_masked(texts: [&str; 2], rules: &Arc<Redaction>) -> Vec<DiffLine> {
+    let masked = texts.map(|text| rules.text(text).unwrap_or_else(|| text.to_owned()));
+    let shown = masked.each_ref().map(|text| split(text));
+    let plain = texts.map(split);
+    // A line in which only a secret has changed is listed too, unless a mask has joined lines.
+    let keeps_lines = plain.iter().zip(&shown).all(|(plain, shown)| plain.len() == shown.len());
+    let lines = diff_lines(if keeps_lines { &plain } else { &shown }, &shown);
+    if lines.is_empty() && texts[0] != texts[1] { changed_secret() } else { lines }
+}
+
+/// The diff of two texts that differ only in a secret.
+pub(crate) fn changed_secret() -> Vec<DiffLine> {
+    vec![line(LineKind::Removed, MASK), line(LineKind::Added, MASK)]
 }
 
 pub(crate) async fn diff_on_blocking_thread(
@@ -103,15 +123,23 @@ async fn on_blocking_thread<T: Send + 'static>(
 
 /// Compares two texts by line, and cuts the result after 200 lines. Blocks for up to half a second.
 pub fn diff_text(before: &str, after: &str) -> Vec<DiffLine> {
-    let before: Vec<_> = before.split_inclusive('\n').collect();
-    let after: Vec<_> = after.split_inclusive('\n').collect();
-    let edits = edits(&before, &after);
-    let ends = LineEnds::of(&before, &after);
+    let lines = [before, after].map(split);
+    diff_lines(&lines, &lines)
+}
+
+fn split(text: &str) -> Vec<&str> {
+    text.split_inclusive('\n').collect()
+}
+
+/// Finds the changes in `compared`, and takes their text from the same lines of the second pair.
+fn diff_lines(compared: &[Vec<&str>; 2], [before, after]: &[Vec<&str>; 2]) -> Vec<DiffLine> {
+    let edits = edits(&compared[0], &compared[1]);
+    let ends = LineEnds::of(before, after);
     let mut lines = Vec::new();
     for hunk in similar::group_diff_ops(edits, CONTEXT_LINES) {
         let start = hunk.first().map_or(0, |edit| edit.new_range().start);
         lines.push(line(LineKind::Header, &format!("line {}", start + 1)));
-        for change in hunk.iter().flat_map(|edit| edit.iter_changes(&before, &after)) {
+        for change in hunk.iter().flat_map(|edit| edit.iter_changes(before, after)) {
             if lines.len() >= MAX_LINES {
                 lines.push(line(LineKind::Header, "further lines are not shown"));
                 return lines;

@@ -36,25 +36,11 @@ impl TreeDiff {
         self.changes.first().is_some_and(|first| first.path == ".")
     }
 
-    /// Masks the secrets in the changed lines.
-    #[must_use]
-    pub fn redacted(mut self, rules: &Arc<Redaction>) -> Self {
-        for change in &mut self.changes {
-            let Some(TextDiff::Lines(lines)) = &mut change.text else { continue };
-            for line in lines {
-                if let Some(masked) = rules.text(&line.text) {
-                    line.text = masked;
-                }
-            }
-        }
-        self
-    }
-
-    /// Compares the contents of the first changed files.
+    /// Compares the contents of the first changed files, and masks them by `rules`.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if the store fails.
-    pub async fn add_lines(&mut self, cas: &dyn Cas) -> Result<(), Error> {
+    pub async fn add_lines(&mut self, cas: &dyn Cas, rules: &Arc<Redaction>) -> Result<(), Error> {
         let mut left = MAX_TEXT_DIFFS;
         for change in &mut self.changes {
             if let Some(TreeNode::File { digest: before, .. }) = change.before
@@ -63,7 +49,7 @@ impl TreeDiff {
                 && left > 0
             {
                 left -= 1;
-                let (text, invisible) = diff_blobs(cas, before, after).await?;
+                let (text, invisible) = diff_blobs(cas, rules, before, after).await?;
                 (change.text, change.invisible) = (Some(text), invisible);
             }
         }
@@ -108,13 +94,18 @@ impl FileChange {
     }
 }
 
-/// Compares the trees below two `Directory` messages.
+/// Compares the trees below two `Directory` messages. Changed lines are masked by `rules`.
 ///
 /// # Errors
 /// [`Error::Unavailable`] if the store fails.
-pub async fn diff_trees(cas: &dyn Cas, before: Digest, after: Digest) -> Result<TreeDiff, Error> {
+pub async fn diff_trees(
+    cas: &dyn Cas,
+    rules: &Arc<Redaction>,
+    before: Digest,
+    after: Digest,
+) -> Result<TreeDiff, Error> {
     let mut diff = changed_paths(cas, before, after).await?;
-    diff.add_lines(cas).await?;
+    diff.add_lines(cas, rules).await?;
     Ok(diff)
 }
 
@@ -149,11 +140,12 @@ pub async fn changed_paths_among(
 
 pub(crate) async fn diff_entries(
     cas: &dyn Cas,
+    rules: &Arc<Redaction>,
     before: Vec<TreeEntry>,
     after: Vec<TreeEntry>,
 ) -> Result<TreeDiff, Error> {
     let mut diff = walk(cas, before, after, &|_| true).await?;
-    diff.add_lines(cas).await?;
+    diff.add_lines(cas, rules).await?;
     Ok(diff)
 }
 

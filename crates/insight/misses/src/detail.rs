@@ -84,17 +84,17 @@ async fn difference(
     };
     let Some(stores) = comparer.stores(&after) else { return Ok(None) };
     let diff = diff_actions(&*stores.cas, &sources.redaction, before.digest, after.digest).await;
-    let Some(mut diff) = if_readable(diff)? else { return Ok(None) };
+    let Some(diff) = if_readable(diff)? else { return Ok(None) };
     let refined_inputs = if diff.inputs.is_opaque() {
         comparer.logged_inputs(&before, &after).await?
     } else {
         comparer.changes_in_read_set(&before, &after).await?
     };
-    if let Some(mut inputs) = refined_inputs {
-        inputs.add_lines(&*stores.cas).await?;
-        diff.inputs = inputs.redacted(&sources.redaction);
-    }
-    Ok(Some(Explanation::of_diff(diff)))
+    let diff = match refined_inputs {
+        Some(inputs) => diff.with_inputs(&*stores.cas, &sources.redaction, inputs).await,
+        None => Ok(diff),
+    };
+    Ok(if_readable(diff)?.map(Explanation::of_diff))
 }
 
 fn sentence(row: &ActionRow, miss: &MissRow) -> String {

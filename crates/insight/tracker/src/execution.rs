@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bbb_build_events::{CallStart, Ingest, RecordedCall, Redaction, Redactor};
+use bbb_digest::Digest;
 use bbb_reapi::{Action, Command, status::Code};
 use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Reuse, Timestamp};
 use bbb_scheduler::{
@@ -45,6 +46,10 @@ const POLLS_PER_ROUND: usize = 200;
 /// cancelled.
 const MAX_TIME_UNKNOWN: Duration = Duration::from_secs(30);
 
+/// The name of the file that follows the output of a call in its events. It is the call's
+/// `Command`, whose variables tell pages what to mask. No page may show it.
+pub const CALL_COMMAND: &str = "command";
+
 /// What `Execute` has learned about an action that it is about to submit.
 #[derive(Clone, Copy, Debug)]
 pub struct AdmittedAction<'a> {
@@ -68,6 +73,7 @@ pub struct AdmittedAction<'a> {
 pub struct PendingExecution {
     executions: Arc<Executions>,
     execution: Box<Execution>,
+    command: Digest,
     call: Option<Box<(Ingest, CallStart)>>,
 }
 
@@ -135,8 +141,8 @@ struct Execution {
     overlapped_until_detached: ActionCounts,
     discarded_executions: Vec<DiscardedExecution>,
     reusable: Option<Box<(Submission, ReusableResult)>>,
-    /// The build that a call of `run` is.
-    call: Option<RecordedCall>,
+    /// The build that a call of `run` is, and the digest of its command.
+    call: Option<Box<(RecordedCall, Digest)>>,
 }
 
 impl PendingExecution {
@@ -151,8 +157,8 @@ impl PendingExecution {
 
     /// Starts to follow the operation whose first state this is.
     pub fn submitted(self, state: &OperationState) -> TrackedExecution {
-        let Self { executions, mut execution, call } = self;
-        execution.call = call.map(|call| call.0.record_call(call.1));
+        let Self { executions, mut execution, command, call } = self;
+        execution.call = call.map(|call| Box::new((call.0.record_call(call.1), command)));
         let id =
             RequestId { operation: state.id, invocation_hash: hash(&execution.row.invocation) };
         let mut unfinished = lock(&executions.unfinished);
@@ -272,6 +278,7 @@ impl Executions {
         PendingExecution {
             executions: Arc::clone(self),
             execution: Box::new(execution),
+            command: action.command,
             call: None,
         }
     }
@@ -376,7 +383,7 @@ impl Executions {
     ) {
         execution.compare_with_reuse(&ending, &*self.observer);
         if let Some(call) = execution.call.take() {
-            ending.end_call(call, execution.key.action.function(), execution.row.timeout_us > 0);
+            ending.end_call(call.0, call.1, execution.row.timeout_us > 0);
         }
         let mut overlapping = lock(&self.unfinished).remove(id, &execution);
         let Execution { key, mut row, client, hashes, mut cause, queue, phases, .. } = execution;

@@ -34,11 +34,11 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     runs.rows.retain(|row| row.0.instance == address.instance);
     let differing_outputs = match viewed.conflict(&request).await? {
         Some(conflict) => {
-            let files = bbb_action_diff::conflict_files(&*address.stores.cas, &conflict).await?;
             let secrets = crate::secrets::Secrets::of(&request.site);
             let secrets = secrets.with_action_secrets(&*address.stores.cas, address.digest).await;
             secrets.check()?;
-            Some(files.redacted(secrets.rules()))
+            let cas = &*address.stores.cas;
+            Some(bbb_action_diff::conflict_files(cas, secrets.rules(), &conflict).await?)
         }
         None => None,
     };
@@ -52,7 +52,7 @@ fn draw(request: &PageRequest, viewed: &ViewedAction, view: &RunsView) -> Page {
     let next = view.runs.next.map(|before| viewed.url.join("runs").with("before", before.0));
     viewed.page("runs").body(html! {
         @if let Some(files) = &view.differing_outputs {
-            (section("Outputs that differed between runs", diff::files(&viewed.address, files)))
+            (section("Outputs that differed between runs", diff::files(&viewed.address, viewed.address.digest, files)))
         }
         (actions_table(request, &view.runs.rows).or(empty("No runs are recorded", "A run appears here when it has ended.")))
         (paging("Newest first", None, next))

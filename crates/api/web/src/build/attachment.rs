@@ -13,6 +13,7 @@ use bbb_html::Url;
 use bbb_html::ansi::Screen;
 use bbb_store::ReadOptions;
 use bbb_timeline::Action;
+use bbb_tracker::CALL_COMMAND;
 use futures::TryStreamExt;
 
 use super::invocation::Invocation;
@@ -100,6 +101,11 @@ pub(super) fn logs_of(action: &Action) -> impl Iterator<Item = File> {
     action.logs.iter().map(|(name, digest)| stored_file(name, &action.instance, digest))
 }
 
+/// The stdout and stderr of a call, if the visitor may see them.
+pub(super) fn of_call(call: &Invocation) -> impl Iterator<Item = &File> {
+    call.call_output.iter().flatten().filter(|file| file.name != CALL_COMMAND)
+}
+
 /// A blob of this cluster, in the form in which build events name files.
 pub(super) fn stored_file(name: &str, instance: &str, digest: &Digest) -> File {
     let blob = format!("{}/{}/{}", digest.function().name(), digest.hex(), digest.size_bytes());
@@ -121,8 +127,8 @@ pub(super) async fn requested(request: &PageRequest, build: &Invocation) -> Resu
         let files = events.all_files().filter(|file| is_wanted(file));
         files.min_by_key(|file| file.name.rsplit('/').next() != Some(&name)).cloned()
     });
-    let of_call = build.call_output.iter().flatten().find(|file| has_hash(file)).cloned();
-    let file = match named.await?.or(of_call) {
+    let printed = of_call(build).find(|file| has_hash(file)).cloned();
+    let file = match named.await?.or(printed) {
         Some(file) => Some(file),
         None => build.actions(&request.site).await?.all.iter().flat_map(logs_of).find(has_hash),
     };

@@ -12,13 +12,12 @@ use super::frame::{self, Tab};
 use super::invocation::{BuildSource, Invocation};
 use super::overview::BuildOverview;
 use super::paging::PageWindow;
-use super::{attachment, overview};
+use super::{attachment, masking, overview};
 use crate::action_failure::with_details;
 use crate::error::Result;
 use crate::excerpt::Excerpt;
 use crate::listings::{BuildListEntry, builds_table};
 use crate::request::{PageRequest, PageResult};
-use crate::secrets::Secrets;
 
 /// Of a command with more builds, the latest are shown.
 const MAX_BUILDS: usize = 50;
@@ -123,10 +122,10 @@ async fn listed_builds(
 
 /// Output with a recognized error comes first.
 async fn output(request: &PageRequest, call: &Invocation) -> Vec<Excerpt> {
-    let secrets = Secrets::of(&request.site);
+    let secrets = masking::of_call(request, call).await;
     let failed = call.summary.status == BuildStatus::Failed;
     let mut excerpts = Vec::new();
-    for file in call.call_output.iter().flatten() {
+    for file in attachment::of_call(call) {
         excerpts
             .push(attachment::excerpt(request, call, file, &secrets, failed, OUTPUT_LINES).await);
     }

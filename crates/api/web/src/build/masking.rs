@@ -7,6 +7,7 @@ use bbb_build_events::{File, REDACTED, Test, TestAttempt};
 use bbb_html::ansi::Screen;
 use bbb_rows::Timestamp;
 use bbb_timeline::Action;
+use bbb_tracker::CALL_COMMAND;
 
 use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
@@ -36,6 +37,16 @@ pub(super) async fn of_test(request: &PageRequest, build: &Invocation, test: &Te
     secrets.with_test(request, &run).await
 }
 
+/// What to mask in the output of a call. For another build, these are the rules of the node.
+pub(super) async fn of_call(request: &PageRequest, call: &Invocation) -> Secrets {
+    let secrets = Secrets::of(&request.site);
+    let command = call.call_output.iter().flatten().find(|file| file.name == CALL_COMMAND);
+    match command.and_then(File::blob).map(|(name, it)| (request.visitor.stores(&name), it)) {
+        Some((Ok(stores), command)) => secrets.with_command_secrets(&*stores.cas, command).await,
+        _ => secrets,
+    }
+}
+
 /// One of the build's files as it may be shown, and what to mask in it: the secrets of the test or
 /// action that wrote it, and those of the build's failed actions.
 pub(super) async fn of_file(
@@ -46,16 +57,20 @@ pub(super) async fn of_file(
     let has_file = |test: &&Test| {
         test.attempts.iter().flat_map(|attempt| &attempt.files).any(|it| it.uri == file.uri)
     };
-    let mut secrets = match build.events.tests.iter().find(has_file) {
+    let test = build.events.tests.iter().find(has_file);
+    let mut secrets = match test {
         Some(test) => of_test(request, build, test).await,
-        None => Secrets::of(&request.site),
+        None => of_call(request, build).await,
     };
     let failed = &build.events.failed_actions;
     let writer = failed.iter().find(|it| it.stdout.iter().chain(&it.stderr).any(|it| *it == file));
-    if build.summary.actions.failed > 0 || writer.is_some() {
+    if build.summary.actions.failed > 0 || test.is_none() {
+        // A row names only the first output of its action.
+        let path_end = format!("/{}", file.name);
         let blob = file.blob().map(|(_, digest)| digest);
         let is_writer = |row: &Action| {
             writer.is_some_and(|it| *it.label == *row.target)
+                || row.output.ends_with(&path_end)
                 || row.logs.iter().any(|(_, log)| Some(*log) == blob)
         };
         let actions = build.actions(&request.site).await?;

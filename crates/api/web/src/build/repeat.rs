@@ -69,7 +69,7 @@ impl Render for RepeatCommand {
             (bbb_html::command(&self.command))
             @if !self.redacted_options.is_empty() {
                 p.muted {
-                    "Add these options yourself, because their values are not stored: "
+                    "Add these options yourself, because the build's events do not keep their values: "
                     code { (self.redacted_options.join(" ")) }
                 }
             }

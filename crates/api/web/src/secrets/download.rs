@@ -93,7 +93,7 @@ mod tests {
 
     async fn sent(name: &str, content: &[u8], password: &str) -> Vec<u8> {
         let chunks = Vec::from_iter(content.chunks(64).map(Bytes::copy_from_slice).map(Ok));
-        let secrets = Secrets::default().with_variables([("DB_PASSWORD", password)].into_iter());
+        let secrets = Secrets::default().with_variables(&[("DB_PASSWORD".into(), password.into())]);
         let pieces = masked(stream::iter(chunks).boxed(), name, secrets);
         pieces.try_collect::<Vec<_>>().await.unwrap().concat()
     }

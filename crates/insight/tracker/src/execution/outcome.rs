@@ -1,12 +1,13 @@
 //! Decodes the end of a scheduler operation into the status, message and result for its action row.
 
 use bbb_build_events::{CallEnd, RecordedCall};
-use bbb_digest::Function;
+use bbb_digest::Digest;
 use bbb_reapi::{proto::reapi::ExecuteResponse, status::Code};
 use bbb_scheduler::{End, Failure};
 use bbb_store::ActionResult;
 use prost::Message as _;
 
+use super::CALL_COMMAND;
 use crate::result;
 
 /// How an operation ended.
@@ -43,7 +44,7 @@ impl OperationOutcome {
     }
 
     /// Ends the build of a call, unless the outcome is not known.
-    pub(super) fn end_call(&self, call: RecordedCall, function: Function, has_own_timeout: bool) {
+    pub(super) fn end_call(&self, call: RecordedCall, command: Digest, has_own_timeout: bool) {
         let end = match &self.result {
             _ if self.status == Code::Cancelled as i32 => CallEnd::Cancelled,
             _ if self.status == Code::DeadlineExceeded as i32 => {
@@ -56,9 +57,10 @@ impl OperationOutcome {
         let streams = (self.result.iter())
             .flat_map(|it| [("stdout", &it.stdout_digest), ("stderr", &it.stderr_digest)]);
         let output = streams.filter_map(|(name, digest)| {
-            let digest = bbb_reapi::digest(function, digest.as_ref()?).ok()?;
+            let digest = bbb_reapi::digest(command.function(), digest.as_ref()?).ok()?;
             (!digest.is_empty()).then_some((name, digest))
         });
+        let output = output.chain([(CALL_COMMAND, command)]);
         let message = if end == CallEnd::Exited(0) { "" } else { &self.message };
         call.end(end, bbb_rows::with_short_hashes(message), &Vec::from_iter(output));
     }
