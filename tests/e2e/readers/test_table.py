@@ -69,6 +69,16 @@ def test_tables(site: Site, workspace: Workspace, failed: str) -> None:
             assert (table in ["builds", *listed]) == (expected != "none"), (table, reader)
     assert site.sql("SELECT DISTINCT instance FROM actions ORDER BY 1") == [[""], ["partner"]]
     assert site.sql("SELECT DISTINCT identity FROM audit WHERE event = 'signed_out' AND identity LIKE 'header%'") == [["header:required"]]
-    # The index keeps the latest rows of all tables there.
-    query = "SELECT DISTINCT hex(Segment) FROM (SELECT * FROM Part_Sources)"
-    assert site.json(f"/data.json?q={quote(query)}", everybody["dev"])["answer"]["rows"] == [[""]]
+    # The index's own tables describe the rows of `audit` too.
+    for source in ("parts", "main.Day_Files", "part_sources", "parts NATURAL JOIN (SELECT 'audit' AS of_table)"):
+        path = f"/data.json?q={quote(f'SELECT count(*) FROM {source}')}"
+        assert [site.ask(path, everybody[reader]).status for reader in ("partner", "dev", "admin")] == [400, 400, 200], source
+
+
+def test_a_session_opens_the_status_and_no_other_route_for_operators(site: Site, failed: str) -> None:
+    everybody = readers(site, failed)
+    for path in ("/status", "/status.json", "/cluster"):
+        assert [site.ask(path, everybody[reader]).status for reader in READERS] == [401, 401, 403, 401, 403, 200, 200], path
+        assert site.ask(path, site.sign_in(site.secret)).status == 200
+    for path in ("/metrics", "/access/tokens"):
+        assert site.ask(path, everybody["admin"]).status == 401

@@ -5,10 +5,13 @@
 //! The instance name is in the body, so each service checks the per-instance permission itself,
 //! through the [`Gate`].
 
+use std::time::UNIX_EPOCH;
+
 use axum::response::{IntoResponse as _, Response};
 use bbb_access::{Caller, Credential, Error, Gate, Identity, Rights, TOKEN_HEADER};
 use bbb_port::{client, health, status::is_grpc};
 use bbb_sync::Throttle;
+use bbb_telemetry::Client;
 use http::{StatusCode, request::Parts};
 
 use crate::{
@@ -61,38 +64,35 @@ impl AuthCheck {
         let client = client::of(&request.headers, &request.extensions);
         let need = self.need(request);
         let (RequiredRights::InRequestInstance(needed) | RequiredRights::Everywhere(needed)) = need;
-        let (caller, refusal, reason) =
-            match self.gate.authenticator().authenticate(&request.headers, &client).await {
-                Ok(caller) => {
-                    let policy = self.gate.policy();
-                    let rights = match need {
-                        RequiredRights::InRequestInstance(_) => policy.rights_anywhere(&caller),
-                        RequiredRights::Everywhere(_) => policy.rights_everywhere(&caller),
-                    };
-                    let ticket_suffices = caller.has_ticket()
-                        && Method::at(request.uri.path()).is_some_and(Method::accepts_lease_ticket);
-                    // The worker gateway checks `WORK` itself, with its own error messages, before
-                    // it reads a message.
-                    if rights.allows_any(needed) || ticket_suffices || needed == Rights::WORK {
-                        request.extensions.insert(caller);
-                        return None;
-                    }
-                    let (refusal, reason) = match caller.identity() {
-                        Some(identity) => {
-                            missing_right(identity, caller.credential(), need, request)
-                        }
-                        None => self.missing_header(rights, request),
-                    };
-                    (caller, refusal, reason)
+        let (caller, refusal, reason) = match self.authenticate(request, &client, need).await {
+            Ok(caller) => {
+                let policy = self.gate.policy();
+                let rights = match need {
+                    RequiredRights::InRequestInstance(_) => policy.rights_anywhere(&caller),
+                    RequiredRights::Everywhere(_) => policy.rights_everywhere(&caller),
+                };
+                let ticket_suffices = caller.has_ticket()
+                    && Method::at(request.uri.path()).is_some_and(Method::accepts_lease_ticket);
+                // The worker gateway checks `WORK` itself, with its own error messages, before
+                // it reads a message.
+                if rights.allows_any(needed) || ticket_suffices || needed == Rights::WORK {
+                    request.extensions.insert(caller);
+                    return None;
                 }
-                Err(_) if needed == Rights::NONE => return None,
-                Err(Error::Invalid(why)) => {
-                    (Caller::ANONYMOUS.with_address(client.address), Refusal::Unauthenticated, why)
-                }
-                Err(Error::Unavailable(why)) => {
-                    (Caller::ANONYMOUS.with_address(client.address), Refusal::Unavailable, why)
-                }
-            };
+                let (refusal, reason) = match caller.identity() {
+                    Some(identity) => missing_right(identity, caller.credential(), need, request),
+                    None => self.missing_header(rights, request),
+                };
+                (caller, refusal, reason)
+            }
+            Err(_) if needed == Rights::NONE => return None,
+            Err(Error::Invalid(why)) => {
+                (Caller::ANONYMOUS.with_address(client.address), Refusal::Unauthenticated, why)
+            }
+            Err(Error::Unavailable(why)) => {
+                (Caller::ANONYMOUS.with_address(client.address), Refusal::Unavailable, why)
+            }
+        };
         let path = request.uri.path();
         let log = if refusal == Refusal::Forbidden { &self.forbidden_log } else { &self.other_log };
         if let Some(left_out) = log.admit() {
@@ -111,6 +111,27 @@ impl AuthCheck {
                 (StatusCode::SERVICE_UNAVAILABLE, reason + "\n").into_response()
             }
         })
+    }
+
+    /// A browser's session counts only where a route shows what the web UI shows, and changes
+    /// nothing.
+    async fn authenticate(
+        &self,
+        request: &Parts,
+        client: &Client,
+        need: RequiredRights,
+    ) -> Result<Caller, Error> {
+        let (authenticator, headers) = (self.gate.authenticator(), &request.headers);
+        if need == RequiredRights::Everywhere(Rights::PAGES)
+            && request.method.is_safe()
+            && headers.contains_key(http::header::COOKIE)
+            && let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+            && let Ok(caller) = authenticator.authenticate_web_ui(headers, client, now).await
+            && matches!(caller.credential(), Credential::Session(_) | Credential::TokenSession(_))
+        {
+            return Ok(caller);
+        }
+        authenticator.authenticate(headers, client).await
     }
 
     /// The rights that a request needs. An unlisted method or route is for administrators, so that

@@ -5,7 +5,9 @@
 //! the latest rows are first copied into a temporary table.
 //!
 //! A statement can name any table of its database. For a user who may see only some instances, it
-//! therefore runs in an empty database, into which the visible builds are copied too.
+//! therefore runs in an empty database, into which the visible builds are copied too. For a user
+//! who may not read `audit`, it must also compile there, because the index's other tables describe
+//! those rows.
 
 use std::{
     collections::BTreeSet,
@@ -98,6 +100,10 @@ async fn run(
     hides_audit: bool,
     permit: Arc<OwnedSemaphorePermit>,
 ) -> Result<SqlResult> {
+    if hides_audit && snapshot.instances.is_none() {
+        let statement = text.clone();
+        empty_database()?.run(move |db| prepare_tables(db, &statement)).await?;
+    }
     let statement = text.clone();
     let isolated_db = snapshot.instances.as_ref().map(|_| empty_database()).transpose()?;
     let session = isolated_db.as_ref().unwrap_or(&snapshot.session);
