@@ -46,6 +46,7 @@ async function invitesAndRevokes(page) {
   const [token, server] = invitation.split("@");
   assert.equal(server, FIRST.replace("http", "grpc"));
   await inspect(page, "invitation");
+  await signedIn(invitation, "/nodes");
   await page.reload();
   assert.equal(await page.getByText(/bbb_\w+@/).textContent(), invitation);
   await click(page, "link", "All tokens");

@@ -4,6 +4,7 @@ import html
 import os
 import re
 import subprocess
+import textwrap
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -77,6 +78,8 @@ def test_the_invitation_of_the_page_holds_the_ca(work: Path) -> None:
         [invitation] = re.findall(r"bbb_\w+@[^<\s]+", html.unescape(site.ask("/tokens", site.sign_in(site.secret), form).text))
         site.run("login", "-", stdin=invitation)
         assert "You are token:dev/ann" in site.run("whoami")
+        for pasted in (invitation, "\n".join(textwrap.wrap(invitation, 50))):
+            assert statuses(site, "/nodes", site.sign_in(pasted)) == [200, 200]
 
         # An earlier `init` has written only the nodes' certificate.
         chain, end = site.folder / "init/server.pem", "-----END CERTIFICATE-----\n"

@@ -89,12 +89,16 @@ fn sign_in_form(request: &PageRequest, next: &Url, problem: Option<&str>) -> Res
             }
             p.muted {
                 @if has_single_sign_on { "Or enter" } @else { "Enter" }
-                " the value that your build tool sends to this cluster. With Bazel, look for "
-                code { "--remote_header" } " in your " code { ".bazelrc" } "."
+                @if identities.is_some() {
+                    " your token, or the whole invitation that you were sent. Both begin with " code { "bbb_" } "."
+                } @else {
+                    " the value that your build tool sends to this cluster. With Bazel, look for "
+                    code { "--remote_header" } " in your " code { ".bazelrc" } "."
+                }
             }
             input type="hidden" name="next" value=(next);
             label {
-                span { @if identities.is_some() { "Token" } @else { "Value of " (header_name(request)) } }
+                span { @if identities.is_some() { "Token or invitation" } @else { "Value of " (header_name(request)) } }
                 input type="password" name="value" autocomplete="current-password" required autofocus;
             }
             button.primary[!has_single_sign_on] { "Sign in" }
@@ -117,6 +121,7 @@ async fn sign_in(request: PageRequest) -> PageResult {
     let gate = &request.site.gate;
     let caller = &request.visitor.caller;
     let typed = request.field("value");
+    let typed = request.site.token_support.token_of(&typed).unwrap_or(typed);
     let expires = gate.authenticator().session_expiry(request.now + (DAY * SESSION_DAYS).as_secs());
     // The typed text is tried as the value of the node's required header, then as a token. A node
     // that has neither needs no sign-in.

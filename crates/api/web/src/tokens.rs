@@ -17,10 +17,13 @@ use crate::routes::{Audience, Routes};
 /// token again.
 const FORM_LIFETIME_SECONDS: u64 = 24 * 3600;
 
-/// What sign-outs and this page need from the rest of the node.
+/// What sessions and this page need from the rest of the node.
 pub trait TokenSupport: Send + Sync {
     /// Has the other nodes read a stored revocation now. Returns those that have not confirmed it.
     fn announce_revocation(&self) -> BoxFuture<'_, Vec<String>>;
+
+    /// The token in `invitation`. `None` if that is no invitation.
+    fn token_of(&self, invitation: &str) -> Option<String>;
 
     /// The invitation with `token` to `server`. `None` if that is no address.
     fn invite(&self, token: &str, server: &str) -> Option<Invited>;

@@ -26,6 +26,10 @@ impl TokenSupport for NodeTokenSupport {
         })
     }
 
+    fn token_of(&self, invitation: &str) -> Option<String> {
+        invitation.parse().ok().map(Invitation::into_token)
+    }
+
     fn invite(&self, token: &str, server: &str) -> Option<Invited> {
         let (issuer, ca) = self.tls.as_ref().and_then(|tls| tls.root()).unwrap_or_default();
         let has_ca = ca.is_some();

@@ -32,6 +32,11 @@ impl Invitation {
         Some(Self { token: token.to_owned(), server, authorities })
     }
 
+    /// The token, which is a secret.
+    pub fn into_token(self) -> String {
+        self.token
+    }
+
     /// Whether `text` begins like an invitation, but is none.
     pub(crate) fn is_cut_off(text: &str) -> bool {
         text.contains("bbb_") && text.parse::<Self>().is_err()
