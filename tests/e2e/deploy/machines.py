@@ -18,8 +18,6 @@ CGROUPS = Path("/sys/fs/cgroup")
 # A machine's root is no root outside of it.
 NSPAWN_FLAGS = "--private-users=pick --private-users-ownership=chown --register=no --keep-unit"
 NSPAWN_FLAGS += " --link-journal=no --resolv-conf=off --timezone=off"
-# People have these lines for their own logins.
-FOR_LOGINS = ["RequestTTY force", "RemoteCommand tmux new -A"]
 # The user `ops` has sudo, and prints a line at each login.
 ACCOUNTS = """
 useradd --create-home --shell /bin/bash ops
@@ -85,7 +83,7 @@ class Machines(ExitStack):
         call("sh", "-ec", f"ip link add lan type bridge; ip address add {OWN_ADDRESS}/24 dev lan; ip link set lan up")
         call("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")
         options = [f"IdentityFile {folder}/key", "StrictHostKeyChecking no", "UserKnownHostsFile /dev/null", "LogLevel ERROR"]
-        (folder / "ssh_config").write_text("\n".join([*options, "ConnectTimeout 10", *FOR_LOGINS, ""]))
+        (folder / "ssh_config").write_text("\n".join([*options, "ConnectTimeout 10", ""]))
         bind(folder / "ssh_config", "/etc/ssh/ssh_config")
 
     def boot(self, number: int) -> Machine:

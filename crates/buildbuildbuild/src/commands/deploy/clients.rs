@@ -23,10 +23,12 @@ pub(super) fn protect(
     nodes: &[&Installed],
     may_switch: bool,
 ) -> anyhow::Result<Option<String>> {
+    refuse_untrusted_certificate(folder, nodes)?;
+    // The node of a package that was just installed has no clients.
+    let nodes = &Vec::from_iter(nodes.iter().copied().filter(|node| node.is_deployed))[..];
     if nodes.is_empty() {
         return Ok(None);
     }
-    refuse_untrusted_certificate(folder, nodes)?;
     refuse_to_end_admin_secret(folder, nodes)?;
     let port = |node: &Installed| {
         node.variables.get("BBB_PORT").and_then(|it| it.parse().ok()).unwrap_or(1234)

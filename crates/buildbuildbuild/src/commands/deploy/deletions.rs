@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bbb_platform::decimal;
 
-use crate::flags::{DEFAULT_BES_KEEP, DEFAULT_INSIGHT_KEEP, format_duration, parse_bytes};
+use crate::{
+    commands::init::service::STATE_DIRECTORY,
+    flags::{DEFAULT_BES_KEEP, DEFAULT_INSIGHT_KEEP, format_duration, parse_bytes},
+};
 
 type Variables = BTreeMap<String, String>;
 
@@ -83,8 +86,11 @@ pub(super) fn of(old: &[&Variables], new: &Variables) -> anyhow::Result<Vec<Stri
             lines.push(format!("the least recently used blobs and results beyond {text}"));
         }
     }
-    let had_no_bucket = old.iter().any(|old| !old.contains_key("BBB_BUCKET"));
-    if had_no_bucket && is_changed("BBB_CACHE_DIR") && !has_bucket {
+    let place = |all: &Variables| {
+        let folder = all.get("BBB_CACHE_DIR").map_or(STATE_DIRECTORY, |it| it);
+        (!all.contains_key("BBB_BUCKET")).then(|| folder.to_owned())
+    };
+    if !has_bucket && old.iter().any(|old| place(old).is_some_and(|it| Some(it) != place(new))) {
         lines.push("no file, but the node starts without its cache, tokens and history".to_owned());
     }
     Ok(lines)
@@ -123,6 +129,7 @@ mod tests {
             ("EXPIRE_AFTER=30d", "EXPIRE_AFTER=3months"),
             ("EXPIRE_AFTER=1h", "EXPIRE_AFTER=1h PORT=1"),
             ("EXPIRE_AFTER=30d", "INSIGHT_KEEP=0"),
+            ("CACHE_DIR=/var/lib/buildbuildbuild", ""),
             ("BUCKET=b CACHE_SIZE=9GB", "BUCKET=b CACHE_SIZE=1GB CACHE_DIR=/srv"),
         ] {
             assert_eq!(change(old, new), "", "{new}");

@@ -6,6 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::{
     history::{DeployId, Record},
+    plan::HEADER,
     worker,
 };
 use crate::roster::Roster;
@@ -36,6 +37,8 @@ pub(super) struct Installed {
     pub(super) address: Option<SocketAddr>,
     /// Empty if there are no settings.
     pub(super) variables: BTreeMap<String, String>,
+    /// Whether `deploy` has written the settings, and not a package or a person.
+    pub(super) is_deployed: bool,
     pub(super) unit: String,
     pub(super) record: Option<Record>,
     pub(super) files: BTreeMap<String, Vec<u8>>,
@@ -87,7 +90,9 @@ impl Installed {
                 "outdated" => this.is_outdated = true,
                 "config" => config.push(value),
                 "settings" => {
-                    let all = bbb_textfile::systemd_variables(&text(value)?).into_iter();
+                    let text = text(value)?;
+                    this.is_deployed = text.starts_with(HEADER);
+                    let all = bbb_textfile::systemd_variables(&text).into_iter();
                     let set = all.filter(|(_, variable)| !variable.value.is_empty());
                     this.variables = set.map(|(name, variable)| (name, variable.value)).collect();
                 }

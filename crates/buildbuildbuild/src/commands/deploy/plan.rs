@@ -17,7 +17,8 @@ use crate::{
 
 pub(super) const SLOTS: &str = "BBB_WORKER_SLOTS";
 const APPARMOR_PROFILE: &str = include_str!("../../../../../packaging/apparmor/buildbuildbuild");
-const HEADER: &str = "# deploy replaces this file. Change the settings in the cluster's folder.\n";
+pub(super) const HEADER: &str =
+    "# deploy replaces this file. Change the settings in the cluster's folder.\n";
 /// A running node loads these files again when they change.
 const RELOADED_FILES: [&str; 4] = ["policy", "tls_cert", "tls_key", "tls_client_ca"];
 
