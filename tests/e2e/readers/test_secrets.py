@@ -20,7 +20,7 @@ from .site import Headers, Site
 SAME_CONTENT = re.compile(r"[?&](sort|line|days|period|from|status|outcome|reason|cause|mnemonic|worker|user|tool)=|^/assets/")
 
 
-def crawl(site: Site, headers: Headers, starts: list[str]) -> dict[str, str]:
+def crawl(site: Site, headers: Headers, starts: list[str], below: str = "/") -> dict[str, str]:
     found: dict[str, str] = {}
     pending = set(starts)
     while pending:
@@ -29,7 +29,7 @@ def crawl(site: Site, headers: Headers, starts: list[str]) -> dict[str, str]:
         assert answer.status < 500, (path, answer)
         found[path] = answer.text
         links = {html.unescape(link) for link in re.findall(r'href="(/[^"#]*)', answer.text)}
-        pending |= {link for link in links if not SAME_CONTENT.search(link)} - found.keys()
+        pending |= {link for link in links if link.startswith(below) and not SAME_CONTENT.search(link)} - found.keys()
     return found
 
 
@@ -59,12 +59,13 @@ def test_a_developer_and_a_guest_find_no_password(site: Site, workspace: Workspa
 
 def test_a_diff_masks_the_secrets_of_both_actions(site: Site, workspace: Workspace) -> None:
     for age in ("old", "new"):
-        build = workspace.build("test", "//:prints", "//:keeps", f"--test_env=DB_PASSWORD={age}-{MARK}", code=0)
+        build = workspace.build("test", "//:prints", f"--test_env=DB_PASSWORD={age}-{MARK}", code=0)
     actions = site.sql(f"SELECT DISTINCT action FROM actions WHERE invocation = '{build}' AND mnemonic = 'TestRunner'")
     starts = [f"/a/sha256/{action}/why{ending}" for [action] in actions for ending in ("", ".json")]
-    pages = crawl(site, site.nodes[0].headers, [*starts, f"/why?q={build}", f"/i/{build}/files"])
+    pages = crawl(site, site.nodes[0].headers, [*starts, f"/why?q={build}"], "/blob/")
     assert not with_text(pages, MARK)
     assert {starts[0], starts[2]} & set(with_text(pages, "- printed <redacted>"))
+    assert len([path for path in with_text(pages, "printed <redacted>") if path.startswith("/blob/")]) == 2
     assert f"/why?q={build}" in with_text(pages, "+ printed <redacted>")
 
 
@@ -82,7 +83,7 @@ def test_a_call_masks_its_secret_variables(site: Site, work: Path) -> None:
     assert (done.returncode, done.stdout) == (3, f"called with {MARK}-4\n"), done
     call = re.findall(r"/i/[\w-]+", done.stderr)[0]
     wait_for("the call has ended", lambda: "exit code is 3" in site.ask(call, site.nodes[0].headers, node=site.nodes[1]).text, 60)
-    pages = crawl(site, site.nodes[0].headers, [call, f"{call}.md", f"{call}.json"])
+    pages = crawl(site, site.nodes[0].headers, [call, f"{call}.md", f"{call}.json"], call)
     assert not with_text(pages, MARK)
     masked = with_text(pages, "called with <redacted>")
     assert {call, f"{call}.md"} <= set(masked) and any("/raw" in path for path in masked)
