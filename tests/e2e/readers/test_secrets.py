@@ -65,7 +65,7 @@ def test_a_diff_masks_the_secrets_of_both_actions(site: Site, workspace: Workspa
     pages = crawl(site, site.nodes[0].headers, [*starts, f"/why?q={build}"], "/blob/")
     assert not with_text(pages, MARK)
     assert {starts[0], starts[2]} & set(with_text(pages, "- printed <redacted>"))
-    assert len([path for path in with_text(pages, "printed <redacted>") if path.startswith("/blob/")]) == 2
+    assert len({path.split("/")[3] for path in with_text(pages, "printed <redacted>") if path.startswith("/blob/")}) == 2
     assert f"/why?q={build}" in with_text(pages, "+ printed <redacted>")
 
 
