@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.complaints import NODE_IS_LOST
 from lab.machine import add_bazel
 from lab.processes import run
 from lab.tasks import wait_until
@@ -121,16 +122,37 @@ async def test_a_reused_id_keeps_each_attempt_and_takes_no_action_of_another_ide
         await bazel(*words, build=build, code=code)
 
     async def has_all_time() -> bool:
-        [user] = (await site.json("/status.json"))["last_hour"]["users"]
-        return bool(user["builds"] == 2 and user["exec_us"] == (await site.json("/cost.json"))["total"]["slot_us"] > 0)
+        attempts = [(await site.json(f"/i/{it}.json"))["build"]["actions"] for it in (f"{build}~{first}", build)]
+        users = (await site.json("/status.json"))["last_hour"]["users"]
+        slot_us = (await site.json("/cost.json"))["total"]["slot_us"]
+        # Each attempt runs the test, and then writes its report.
+        return [it["executed"] for it in attempts] == [2, 2] and [(it["builds"], it["exec_us"]) for it in users] == [(2, slot_us)]
 
     await repeat(dev, "test", "//:crash_test", "--test_env=AGAIN=yes")
     await wait_until("the status has the time of both attempts", has_all_time, 30)
     assert (await site.json(f"/i/{build[:8]}~{first}.json"))["build"]["start_ms"] == first
 
-    before = await site.json(f"/i/{build}/actions.json")
-    # Bazel exits with 45 if its build events are refused.
-    await repeat(pull, "test", "//:new_test", code=45)
+    # Bazel exits with 38 if its build events are refused.
+    await repeat(pull, "test", "//:new_test", code=38)
     await tab.shows("Executed", '[aria-label="Actions"]', reopen="/t?label=//:new_test&view=actions")
     after = await site.json(f"/i/{build}/actions.json")
-    assert (after["actions"], after["build"]["actions"]) == (before["actions"], before["build"]["actions"])
+    assert [it["target"] for it in after["actions"]["items"]] == ["//:crash_test"] * 2
+    assert (after["build"]["identity"], after["build"]["actions"]["executed"]) == ("token:dev/dan", 2)
+
+
+@pytest.mark.warns(NODE_IS_LOST)
+async def test_an_action_links_to_its_node_until_that_is_lost(site: Site) -> None:
+    tab, bazel = site.tab, await bazel_of(site)
+    build = await bazel("test", "//:crash_test")
+    await tab.shows("//:crash_test", '[aria-label="Actions"]', reopen=f"/i/{build}/actions")
+    [action, *_] = await tab.links("td.main > a")
+    await tab.open(action)
+    [link] = await tab.links('main a[href^="/nodes/"]')
+    lost, left = site.nodes if link == "/nodes/n0" else reversed(site.nodes)
+    lost.kill()
+
+    async def has_no_link() -> bool:
+        status, body = await left.get(action)
+        return status == 200 and b"Worker" in body and link.encode() not in body
+
+    await wait_until("the page names the node without a link", has_no_link, 60)
