@@ -61,7 +61,7 @@ impl Removal {
         Ok(removals)
     }
 
-    /// Compares the folder with the nodes' `roster`, which has a machine until its removal has ended.
+    /// Compares the folder with the nodes' `roster`, which has a machine until it is removed.
     /// So no machine is forgotten with its secrets, after an interruption or an edit of the lists.
     pub(super) fn check_all(
         removals: &mut [Self],
