@@ -171,7 +171,7 @@ impl execution_server::Execution for Execution {
                 let watch = self.dispatch.submit(*submission).await;
                 let mut watch = watch.map_err(|error| error.into_status())?;
                 let tracked = pending.map(|pending| pending.submitted(&watch.current()));
-                let updates = updates(watch, tracked, completion, running_calls);
+                let updates = updates(watch, tracked, *completion, running_calls);
                 if is_buck2 { withheld(updates, action).await? } else { updates }
             }
         };

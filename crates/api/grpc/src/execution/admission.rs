@@ -37,7 +37,7 @@ pub(super) enum AdmissionOutcome {
     /// A cache hit or missing inputs: the finished operation to return.
     Finished(Box<Operation>),
     /// The action is to be submitted, and its row to be recorded.
-    Admitted(Box<Submission>, Option<PendingExecution>, Completion),
+    Admitted(Box<Submission>, Option<PendingExecution>, Box<Completion>),
 }
 
 /// What the accepting node does when an operation completes.
@@ -174,7 +174,7 @@ impl Execution {
         AdmissionOutcome::Admitted(
             Box::new(submission),
             pending,
-            Completion { inlining, outputs, note },
+            Box::new(Completion { inlining, outputs, note }),
         )
     }
 
