@@ -159,6 +159,10 @@ def recover(operator: Shell, nodes: Sequence[Machine]) -> None:
     assert operator.run("buildbuildbuild deploy").count("no change") == 3
     operator.run(f"buildbuildbuild token create metrics/prometheus >{FOLDER}/metrics.token")
     assert starts(nodes) == before
+    operator.run(f"cp -a {FOLDER} b; rm b/deploys.json")
+    operator.run("echo '# Mine.' >mine.toml; sed -i \"/^BBB_POLICY=/s|=.*|=$PWD/mine.toml|\" b/cluster.env")
+    assert f"Yours is in {operator.home}/mine.toml." in operator.run("buildbuildbuild deploy --dir=b --recover=node1")
+    assert operator.run("cat mine.toml; tail -n 1 b/policy.toml") == "# Mine.\n# Ours.\n"
 
 
 def use_the_folders_servers(work: Path, operator: Shell) -> None:

@@ -103,10 +103,12 @@ fn merge(
         let is_conflict = !is_base(own) && (own.is_some() || base.is_some());
         let mut own_place = String::new();
         let path = path_of(folder, item)?;
-        if let Some(path) = &path
-            && let Some(copy) = replace_file(path, own, new, is_conflict)?
-        {
-            own_place = format!(" Yours is in {}.", copy.display());
+        if let Some(path) = &path {
+            let outside = folder.paths.get(&copy_name(&name)).filter(|it| !is_in(folder, it));
+            let copy = replace_file(path, own.filter(|_| outside.is_none()), new, is_conflict)?;
+            if let Some(place) = outside.or(copy.as_ref()) {
+                own_place = format!(" Yours is in {}.", place.display());
+            }
         }
         if let (Some(Value::Text(text)), true) = (own, is_conflict) {
             folder.add_comment(&format!("Before deploy --recover: {name}={text}"))?;
@@ -140,19 +142,25 @@ fn merge(
     Ok(lines)
 }
 
-/// Where the folder keeps the item, if it is a file.
+/// Where the folder keeps the item, if it is a file. A file outside of the folder, such as the
+/// operator's own credentials, is never replaced.
 fn path_of(folder: &Folder, item: &Item) -> anyhow::Result<Option<PathBuf>> {
     let path = match item {
         Item::Variable(name) => {
             let copy = copy_name(name);
             let usual = [("policy", POLICY_FILE), ("tls_cert", CERTIFICATE), ("tls_key", KEY)];
             let file = usual.iter().find(|(flag, _)| *flag == copy).map_or(&*copy, |(_, it)| it);
-            folder.paths.get(&copy).cloned().unwrap_or_else(|| folder.dir.join(file))
+            let own = folder.paths.get(&copy).filter(|path| is_in(folder, path));
+            own.cloned().unwrap_or_else(|| folder.dir.join(file))
         }
         Item::File(name) => folder.dir.join(name),
         Item::Machine { .. } | Item::Server => return Ok(None),
     };
     Ok(Some(std::path::absolute(path)?))
+}
+
+fn is_in(folder: &Folder, path: &Path) -> bool {
+    path.parent() == Some(&folder.dir)
 }
 
 /// Returns the place of the folder's own version, if that had edits. A file that no setting names
