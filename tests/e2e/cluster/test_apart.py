@@ -70,6 +70,7 @@ async def test_a_weak_key_is_refused(cluster: Cluster, key: str) -> None:
     assert key not in refusal.output
 
 
+@pytest.mark.release
 async def test_a_key_is_rotated_node_by_node(site: Site) -> None:
     join = "--join=10.0.0.1:7946,10.0.0.2:7946,10.0.0.3:7946"
     nodes = await site.form(3, join)

@@ -104,6 +104,7 @@ async def test_a_partition_heals(site: Site, method: str) -> None:
     await keep_seeing(nodes, 3)
 
 
+@pytest.mark.release
 async def test_a_lossy_network_loses_no_member(site: Site) -> None:
     nodes = await site.form(10, JOIN_TWO)
     site.network.degrade(loss_percent=20, delay_ms=100)

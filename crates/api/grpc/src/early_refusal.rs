@@ -113,8 +113,7 @@ impl AuthCheck {
         })
     }
 
-    /// A browser's session counts only where a route shows what the web UI shows, and changes
-    /// nothing.
+    /// A browser's session counts only at the routes that show what the web UI shows.
     async fn authenticate(
         &self,
         request: &Parts,
@@ -123,7 +122,7 @@ impl AuthCheck {
     ) -> Result<Caller, Error> {
         let (authenticator, headers) = (self.gate.authenticator(), &request.headers);
         if need == RequiredRights::Everywhere(Rights::PAGES)
-            && request.method.is_safe()
+            && ["/cluster", "/status", "/status.json"].contains(&request.uri.path())
             && headers.contains_key(http::header::COOKIE)
             && let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
             && let Ok(caller) = authenticator.authenticate_web_ui(headers, client, now).await
