@@ -144,7 +144,7 @@ async def test_a_reused_id_keeps_each_attempt_and_takes_no_action_of_another_ide
 async def test_an_action_links_to_its_node_until_that_is_lost(site: Site) -> None:
     tab, bazel = site.tab, await bazel_of(site)
     build = await bazel("test", "//:crash_test")
-    await tab.shows("//:crash_test", '[aria-label="Actions"]', reopen=f"/i/{build}/actions")
+    await tab.shows("//:crash_test", "td.main > a", reopen=f"/i/{build}/actions")
     [action, *_] = await tab.links("td.main > a")
     await tab.open(action)
     [link] = await tab.links('main a[href^="/nodes/"]')
