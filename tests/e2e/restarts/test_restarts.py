@@ -31,7 +31,7 @@ async def test_each_node_restarts_during_a_build(cluster: Cluster, work: Path, s
                 await restart(cluster, node)
 
 
-@pytest.mark.warns("Bucket folder disappeared|File system filled up")
+@pytest.mark.warns("Bucket folder disappeared|File system filled up|Killing an action .* disk was full")
 @pytest.mark.warns(BUCKET_FAILS)
 async def test_a_build_survives_the_faults_of_machines(cluster: Cluster, folder_bucket: Folder, work: Path) -> None:
     os.mkfifo(pipe := work / "log.fifo")
