@@ -2,6 +2,8 @@
 
 import pytest
 
-from lab.complaints import BUCKET_IS_DAMAGED
+from lab.complaints import BUCKET_FAILS, BUCKET_IS_DAMAGED
 
-pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "minio"), pytest.mark.warns(BUCKET_IS_DAMAGED)]
+# A node whose marker was deleted seems to have another bucket, until it writes that again.
+WARNINGS = f"{BUCKET_FAILS}|{BUCKET_IS_DAMAGED}|The bucket is full|Refused a node .* has another bucket"
+pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "minio"), pytest.mark.warns(WARNINGS)]
