@@ -5,6 +5,8 @@ import { readFileSync, writeFileSync } from "node:fs";
 const MANUAL = new URL("../../../docs/reference/pages-json.md", import.meta.url);
 // Objects whose keys are chosen by users.
 const OPEN_ENDED = /\.platform$/;
+// A list of up to this many keys is repeated, because a reference to it would be no shorter.
+const MAX_REPEATED_KEYS = 4;
 
 // For each route, the keys of the objects at each path.
 const seen = new Map();
@@ -23,27 +25,54 @@ export function brokenPromises() {
   if (process.env.BBB_WRITE_KEYS) writeManual();
   const problems = [];
   const undocumented = new Set(seen.keys());
-  for (const section of readFileSync(MANUAL, "utf8").split("\n## ").slice(1)) {
-    const route = section.split("`")[1];
+  for (const [route, objects] of readManual()) {
     if (!undocumented.delete(route)) problems.push(`${route} was not reached`);
-    for (const [, path, keys] of section.matchAll(/^\| `(.+)` \| (.+) \|$/gm)) {
+    for (const [path, keys] of objects) {
       const found = seen.get(route)?.get(path);
-      const lost = keys.split(", ").filter((key) => found && !found.ever.has(key));
+      const lost = keys.filter((key) => found && !found.ever.has(key));
       if (lost.length > 0) problems.push(`${route}: ${path} lacks ${lost}`);
     }
   }
   return [...problems, ...[...undocumented].map((route) => `${route} is not documented; see BBB_WRITE_KEYS`)];
 }
 
+// For each route, the documented keys of the objects at each path.
+function readManual() {
+  const routes = new Map();
+  for (const section of readFileSync(MANUAL, "utf8").split("\n## ").slice(1)) {
+    const objects = new Map();
+    for (const [, route] of section.split("\n")[0].matchAll(/`(.+?)`/g)) routes.set(route, objects);
+    for (const [, path, keys] of section.matchAll(/^\| `(.+)` \| (.+) \|$/gm)) {
+      const [, earlierPath, earlierRoute] = keys.match(/^as `(.+)` of `(.+)`$/) ?? [];
+      objects.set(path, earlierRoute ? routes.get(earlierRoute).get(earlierPath) : keys.split(", "));
+    }
+  }
+  return routes;
+}
+
+// Each list of keys stands once. A route that adds nothing to an earlier one shares its section.
 function writeManual() {
   const [introduction] = readFileSync(MANUAL, "utf8").split("\n## ");
   const listed = new Set();
-  const sections = [...seen.keys()].sort().map((route) => {
-    const objects = [...seen.get(route)].filter(([, { always }]) => always.length > 0);
-    const rows = objects
-      .map(([path, { always }]) => `| \`${path}\` | ${always.join(", ")} |\n`)
-      .filter((row, index) => index === 0 || (!listed.has(row) && listed.add(row)));
-    return `\n## \`${route}\`\n\n| object | keys |\n|---|---|\n${rows.join("")}`;
-  });
-  writeFileSync(MANUAL, introduction + sections.join(""));
+  const references = new Map();
+  const sections = [];
+  for (const route of [...seen.keys()].sort()) {
+    const objects = [...seen.get(route)]
+      .filter(([, { always }]) => always.length > 0)
+      .map(([path, { always }]) => ({ path, keys: always.join(", "), isLong: always.length > MAX_REPEATED_KEYS }))
+      .filter(({ path, keys }, index) => index === 0 || (!listed.has(`${path} ${keys}`) && listed.add(`${path} ${keys}`)));
+    const twin = objects.length === 1 && sections.find(({ rootKeys }) => rootKeys === objects[0].keys);
+    if (twin) {
+      twin.routes.push(route);
+      continue;
+    }
+    const rows = objects.map(({ path, keys, isLong }) => {
+      const row = `| \`${path}\` | ${references.get(keys) ?? keys} |\n`;
+      if (isLong && !references.has(keys)) references.set(keys, `as \`${path}\` of \`${route}\``);
+      return row;
+    });
+    sections.push({ routes: [route], rootKeys: objects[0].keys, rows });
+  }
+  const tables = sections.map(({ routes, rows }) => `\n## \`${routes.join("`, `")}\`\n\n| object | keys |\n|---|---|\n${rows.join("")}`);
+  writeFileSync(MANUAL, introduction + tables.join(""));
 }

@@ -1,7 +1,10 @@
 //! Tests of the row archive's object names, of damaged objects and those of other releases, and of
 //! the manual's list of columns.
 
-use std::{collections::BTreeSet, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 use bbb_row_archive::{
     Day, Error, ForgetSubject, Segment, SegmentSet, Tombstone, decode_rows, encode_rows,
@@ -142,16 +145,25 @@ async fn reports_a_damaged_day_and_serves_the_others() {
 fn manual_lists_every_column() {
     const HEADING: &str = "\n## Columns\n";
     let mut columns = String::new();
+    let mut explained: BTreeMap<&[(&str, &str)], String> = BTreeMap::new();
     for table in RowTable::ALL {
         writeln!(columns, "\n### {}\n\n{}\n", table.name(), table.doc()).unwrap();
         columns += "| column | type | meaning |\n|---|---|---|\n";
         for column in table.columns() {
+            // All tables have these two, so the page's introduction describes them.
+            if matches!(column.name, "instance" | "node") {
+                continue;
+            }
             let kind = format!("{:?}", column.kind).to_lowercase();
             write!(columns, "| `{}` | {kind} | {}", column.name, column.doc).unwrap();
-            column
-                .words
-                .iter()
-                .for_each(|(word, doc)| write!(columns, "<br>`{word}`: {doc}").unwrap());
+            if let Some(first) = explained.get(column.words) {
+                write!(columns, " The values are those of `{first}`.").unwrap();
+            } else if !column.words.is_empty() {
+                explained.insert(column.words, format!("{}.{}", table.name(), column.name));
+                for (word, doc) in column.words {
+                    write!(columns, "<br>`{word}`: {doc}").unwrap();
+                }
+            }
             columns += " |\n";
         }
     }
