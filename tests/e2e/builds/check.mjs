@@ -2,8 +2,9 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { readFileSync, writeFileSync } from "node:fs";
+import { writeFileSync } from "node:fs";
 import { launch, newTab } from "../pages/browser.mjs";
+import { readManual } from "../pages/keys.mjs";
 import { GATES, OPEN, check, get, json, until } from "../pages/site.mjs";
 
 const id = (number) => `${number}c0ffee0-0000-4000-8000-000000000000`;
@@ -151,15 +152,13 @@ await check("a wrong parameter is named", async () => {
   assert.deepEqual((await json(`${first}/targets?offset=18446744073709551615`)).targets.items, []);
 });
 
-await check("each page has the JSON keys that docs/reference/builds.md lists", async () => {
-  const manual = readFileSync(new URL("../../../docs/reference/builds.md", import.meta.url), "utf8");
-  const rows = [...manual.matchAll(/^\| `(\/[^`]+)` .*\| ([a-z_, ]+) \|$/gm)];
+await check("each page has the JSON keys that docs/reference/pages-json.md lists", async () => {
+  const routes = [...readManual()].filter(([route]) => /^\/(i\/ID|g\/)/.test(route));
   const [hash] = (await json(tests)).failures.items[0].output[0].url.match(/[0-9a-f]{64}/);
-  assert.ok(rows.length >= 14);
-  for (const [, route, keys] of rows) {
-    const path = route.replaceAll("ID", id(5)).replace("HASH", hash).replace("GROUP", "ci%2Fjob.7");
-    const found = Object.keys(await json(`${path}?label=//:failing_test`)).join(", ");
-    assert.equal(found.replace("build, build_attempts,", "build,"), keys, route);
+  assert.ok(routes.length >= 14);
+  for (const [route, objects] of routes) {
+    const path = route.replaceAll("ID", id(5)).replace("HASH", hash).replace("NAME", "ci%2Fjob.7");
+    assert.deepEqual(Object.keys(await json(`${path}?label=//:failing_test`)), objects.get("."), route);
   }
 });
 

@@ -37,20 +37,21 @@ export function brokenPromises() {
 }
 
 // For each route, the documented keys of the objects at each path.
-function readManual() {
+export function readManual() {
   const routes = new Map();
   for (const section of readFileSync(MANUAL, "utf8").split("\n## ").slice(1)) {
     const objects = new Map();
-    for (const [, route] of section.split("\n")[0].matchAll(/`(.+?)`/g)) routes.set(route, objects);
-    for (const [, path, keys] of section.matchAll(/^\| `(.+)` \| (.+) \|$/gm)) {
-      const [, earlierPath, earlierRoute] = keys.match(/^as `(.+)` of `(.+)`$/) ?? [];
-      objects.set(path, earlierRoute ? routes.get(earlierRoute).get(earlierPath) : keys.split(", "));
+    for (const route of unquote(section.split("\n")[0])) routes.set(route, objects);
+    for (const [, paths, keys] of section.matchAll(/^\| (`.+`) \| (.+) \|$/gm)) {
+      const [earlierPath, earlierRoute] = unquote(keys);
+      const listed = earlierRoute ? routes.get(earlierRoute).get(earlierPath) : keys.split(", ");
+      for (const path of unquote(paths)) objects.set(path, listed);
     }
   }
   return routes;
 }
 
-// Each list of keys stands once. A route that adds nothing to an earlier one shares its section.
+// Each long list of keys stands once. Objects with the same keys share a row, and a route that adds nothing shares an earlier section.
 function writeManual() {
   const [introduction] = readFileSync(MANUAL, "utf8").split("\n## ");
   const listed = new Set();
@@ -58,21 +59,28 @@ function writeManual() {
   const sections = [];
   for (const route of [...seen.keys()].sort()) {
     const objects = [...seen.get(route)]
-      .filter(([, { always }]) => always.length > 0)
-      .map(([path, { always }]) => ({ path, keys: always.join(", "), isLong: always.length > MAX_REPEATED_KEYS }))
-      .filter(({ path, keys }, index) => index === 0 || (!listed.has(`${path} ${keys}`) && listed.add(`${path} ${keys}`)));
-    const twin = objects.length === 1 && sections.find(({ rootKeys }) => rootKeys === objects[0].keys);
-    if (twin) {
-      twin.routes.push(route);
-      continue;
-    }
-    const rows = objects.map(({ path, keys, isLong }) => {
-      const row = `| \`${path}\` | ${references.get(keys) ?? keys} |\n`;
-      if (isLong && !references.has(keys)) references.set(keys, `as \`${path}\` of \`${route}\``);
-      return row;
-    });
-    sections.push({ routes: [route], rootKeys: objects[0].keys, rows });
+      .map(([path, { always }]) => [path, always.join(", ")])
+      .filter(([, keys]) => keys !== "")
+      .filter((object, index) => index === 0 || (!listed.has(`${object}`) && listed.add(`${object}`)));
+    const [[, rootKeys]] = objects;
+    const twin = objects.length === 1 && sections.find((section) => section.rootKeys === rootKeys);
+    if (twin) twin.routes.push(route);
+    else sections.push({ routes: [route], rootKeys, rows: rowsOf(route, objects, references) });
   }
-  const tables = sections.map(({ routes, rows }) => `\n## \`${routes.join("`, `")}\`\n\n| object | keys |\n|---|---|\n${rows.join("")}`);
+  const tables = sections.map(({ routes, rows }) => `\n## ${quote(routes)}\n\n| object | keys |\n|---|---|\n${rows.join("")}`);
   writeFileSync(MANUAL, introduction + tables.join(""));
 }
+
+// `references` has the words that refer to each list of keys in earlier rows, and gets those for the new lists.
+function rowsOf(route, objects, references) {
+  const pathsByKeys = new Map();
+  for (const [path, keys] of objects) pathsByKeys.set(keys, [...(pathsByKeys.get(keys) ?? []), path]);
+  return [...pathsByKeys].map(([keys, paths]) => {
+    const row = `| ${quote(paths)} | ${references.get(keys) ?? keys} |\n`;
+    if (!references.has(keys) && keys.split(", ").length > MAX_REPEATED_KEYS) references.set(keys, `as \`${paths[0]}\` of \`${route}\``);
+    return row;
+  });
+}
+
+const quote = (names) => names.map((name) => `\`${name}\``).join(", ");
+const unquote = (text) => [...text.matchAll(/`(.+?)`/g)].map(([, name]) => name);
