@@ -1,10 +1,7 @@
 //! Tests of the row archive's object names, of damaged objects and those of other releases, and of
 //! the manual's list of columns.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
-};
+use std::{collections::BTreeSet, fmt::Write as _};
 
 use bbb_row_archive::{
     Day, Error, ForgetSubject, Segment, SegmentSet, Tombstone, decode_rows, encode_rows,
@@ -144,8 +141,9 @@ async fn reports_a_damaged_day_and_serves_the_others() {
 #[test]
 fn manual_lists_every_column() {
     const HEADING: &str = "\n## Columns\n";
+    const REASONS: &str = include_str!("../../../../../docs/concepts/cache-misses.md");
+    let is_reason = |(word, _): &(&str, &str)| REASONS.contains(&format!("\n| `{word}` |"));
     let mut columns = String::new();
-    let mut explained: BTreeMap<&[(&str, &str)], String> = BTreeMap::new();
     for table in RowTable::ALL {
         writeln!(columns, "\n### {}\n\n{}\n", table.name(), table.doc()).unwrap();
         columns += "| column | type | meaning |\n|---|---|---|\n";
@@ -156,10 +154,9 @@ fn manual_lists_every_column() {
             }
             let kind = format!("{:?}", column.kind).to_lowercase();
             write!(columns, "| `{}` | {kind} | {}", column.name, column.doc).unwrap();
-            if let Some(first) = explained.get(column.words) {
-                write!(columns, " The values are those of `{first}`.").unwrap();
-            } else if !column.words.is_empty() {
-                explained.insert(column.words, format!("{}.{}", table.name(), column.name));
+            if !column.words.is_empty() && column.words.iter().all(is_reason) {
+                columns += " It is one of [these reasons](../concepts/cache-misses.md#reasons).";
+            } else {
                 for (word, doc) in column.words {
                     write!(columns, "<br>`{word}`: {doc}").unwrap();
                 }
