@@ -23,6 +23,7 @@ mod sampling;
 pub(crate) mod scheduler_handle;
 pub(crate) mod services;
 mod shutdown;
+mod spares;
 pub(crate) mod summary;
 mod task_groups;
 mod token_support;

@@ -21,6 +21,7 @@ mod platform_headers;
 mod reuse;
 mod secret_headers;
 mod server;
+mod spares;
 
 pub use cache_state::{CacheState, CacheStateSource};
 pub use loaded::Reruns;
@@ -28,6 +29,7 @@ pub use platform_headers::registry_credentials;
 pub use reuse::{Reuse, ReuseBans, ReuseMode};
 pub use secret_headers::SentSecrets;
 pub use server::ExecutionServer;
+pub use spares::SavingCall;
 
 use std::{sync::Arc, time::Duration};
 
@@ -45,7 +47,7 @@ use bbb_reapi::{
 use bbb_scheduler::{Absence, Dispatch, End, OperationState, Progress, Stage, Watch};
 use bbb_tracker::{TrackedExecution, Tracker};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream, stream::BoxStream};
-use tokio::time;
+use tokio::{sync::mpsc, time};
 use tonic::{Request, Response, Status};
 
 use self::{
@@ -89,6 +91,7 @@ pub struct Execution {
     reuse: Option<Arc<Reuse>>,
     cache: Arc<dyn CacheStateSource>,
     running_calls: OpenCalls,
+    saving_calls: Option<mpsc::Sender<SavingCall>>,
 }
 
 type Operations = BoxStream<'static, Result<Operation, Status>>;
@@ -107,6 +110,7 @@ impl Execution {
             reuse: None,
             cache: Arc::new(CacheState::default()),
             running_calls: OpenCalls::default(),
+            saving_calls: None,
         }
     }
 
@@ -140,6 +144,12 @@ impl Execution {
     #[must_use]
     pub fn with_running_calls(self, running_calls: OpenCalls) -> Self {
         Self { running_calls, ..self }
+    }
+
+    /// Sends each call that has made a shared save to `saving_calls`, unless that is full.
+    #[must_use]
+    pub fn with_saving_calls(self, saving_calls: mpsc::Sender<SavingCall>) -> Self {
+        Self { saving_calls: Some(saving_calls), ..self }
     }
 
     /// Converts into a tonic server.
@@ -264,6 +274,9 @@ fn updates(
             stream_state.completion.outputs.take_if(|_| state.stage.is_completed())
         {
             outputs.record_finished();
+        }
+        if let Some(save) = stream_state.completion.save.take_if(|_| state.stage.is_completed()) {
+            save.report_if_passed(&state.stage);
         }
         stream_state.next =
             if state.stage.is_completed() { NextUpdate::End } else { NextUpdate::Changed };

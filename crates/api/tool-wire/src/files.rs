@@ -27,6 +27,9 @@ pub struct SavedTree<P> {
     pub paths: P,
     /// The size of all files.
     pub content_bytes: u64,
+    /// What a worker has noted about a save of `run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
 }
 
 /// The request body of `POST restore`.

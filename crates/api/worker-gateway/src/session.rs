@@ -358,7 +358,7 @@ impl Session {
         leased.is_uploading |=
             matches!(report, FromWorker::Ran(..) | FromWorker::Progress(_, Progress::Uploading));
         if matches!(report, FromWorker::Progress(_, Progress::Running))
-            && leased.task.submission.is_call()
+            && leased.task.submission.is_call_of_job()
         {
             leased.running_call = self.gateway.running_calls.register();
         }

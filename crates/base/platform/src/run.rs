@@ -19,6 +19,12 @@ pub const KEEPS_EDITS: &str = "bbb-run-keeps-edits";
 /// See [`CallOptions::kept_paths`]. Each is on a line.
 pub const KEPT_PATHS: &str = "bbb-run-keep";
 
+/// See [`CallOptions::saves`].
+pub const SAVE: &str = "bbb-run-save";
+
+/// See [`CallOptions::warm_command`].
+pub const WARM: &str = "bbb-run-warm";
+
 /// See [`CallOptions::stdin_log`].
 pub const STDIN_LOG: &str = "bbb-run-stdin";
 
@@ -62,6 +68,10 @@ pub struct CallOptions {
     pub keeps_edits: bool,
     /// The absolute paths that the job takes over from an earlier one, beside the usual caches.
     pub kept_paths: Vec<String>,
+    /// Whether the runner's caches are stored for new runners, if the command passes.
+    pub saves: bool,
+    /// The shell command that warms a spare runner of that save.
+    pub warm_command: Option<String>,
     /// The name of the log to which the client writes the command's stdin.
     pub stdin_log: Option<String>,
 }
@@ -77,6 +87,8 @@ impl CallOptions {
             is_fresh: find(FRESH).is_some(),
             keeps_edits: find(KEEPS_EDITS).is_some(),
             kept_paths: find(KEPT_PATHS).unwrap_or_default().lines().map(str::to_owned).collect(),
+            saves: find(SAVE).is_some(),
+            warm_command: find(WARM),
             stdin_log: find(STDIN_LOG),
         })
     }
@@ -85,5 +97,5 @@ impl CallOptions {
 /// Whether only `run` and the cluster use a property of this name.
 pub(crate) fn is_of_calls(name: &str) -> bool {
     [REPOSITORY, JOB, PREVIOUS_CALL, FRESH, KEEPS_EDITS, KEPT_PATHS, STDIN_LOG].contains(&name)
-        || [CALL.0, RUNNERS.0, JOBS.0].contains(&name)
+        || [SAVE, WARM, CALL.0, RUNNERS.0, JOBS.0].contains(&name)
 }

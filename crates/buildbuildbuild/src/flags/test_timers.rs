@@ -14,6 +14,8 @@ pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
 pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
 /// Divides the time for which the tag of an image is not looked up again.
 pub(crate) const TAGS: Speedup = Speedup("BBB_TEST_TAG_SPEEDUP");
+/// Divides the time after which saves of `run` start from nothing.
+pub(crate) const SAVES: Speedup = Speedup("BBB_TEST_SAVE_SPEEDUP");
 /// Divides the waits of the findings about machines, and of the webhook.
 pub(crate) const ALERTS: Speedup = Speedup("BBB_TEST_ALERT_SPEEDUP");
 

@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use bbb_assets::Assets;
-use bbb_grpc::execution::Reruns;
+use bbb_grpc::execution::{Reruns, SavingCall};
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_node_rpc::Fitness;
@@ -35,6 +35,7 @@ use crate::{
         sampling::Sampler,
         scheduler_handle::SchedulerHandle,
         services::{self, ServiceDependencies},
+        spares,
         task_groups::TaskGroups,
     },
     operator::images::NodeImages,
@@ -56,6 +57,8 @@ pub(super) struct Components {
     /// Finds the causes of cache misses.
     explainer: Explainer,
     assets: Assets,
+    /// Takes the calls of `run` whose saves get spare runners.
+    saving_calls: tokio::sync::mpsc::Sender<SavingCall>,
 }
 
 impl Components {
@@ -84,7 +87,11 @@ impl Components {
             BuildEvents::start(settings, insight, &instances, view, memory.events_bytes, groups)?;
         let explainer = explainer(settings, stores, &instances, &build_events, &tracker, groups);
         let (assets, images) = start_downloads(settings, stores, &instances, groups)?;
+        let store = insight::object_folder(bucket, disk, spares::FOLDER)
+            .context("cannot use the folder for the list of saves (--cache_dir)")?;
+        let reruns = reruns(settings, stores, &scheduler, &instances);
         Ok(Self {
+            saving_calls: spares::start(store, scheduler.clone(), reruns, &groups.recording),
             coordinator: Arc::new(coordinator(
                 name,
                 stores,
@@ -132,6 +139,7 @@ impl Components {
             telemetry: &self.telemetry,
             logs: &self.logs,
             assets: &self.assets,
+            saving_calls: &self.saving_calls,
             images: &self.images,
             build_events: &self.build_events,
             explainer: &self.explainer,
@@ -164,23 +172,31 @@ fn start_tracking(
     );
     let instances = instances(settings, stores, tracker.clone());
     tracker.spawn(Arc::clone(&instances), &groups.recording);
-    let reruns = Reruns::new(
-        Arc::clone(&instances),
-        services::execution_settings(settings, scheduler, stores.identities.as_ref()),
-        Arc::clone(&stores.distrust) as _,
-        stores.identities.clone(),
-    );
     let shortcut_bans = Arc::clone(&stores.distrust.shortcut_bans);
     let on_wrong_result = move |writer: &_, row: &_| shortcut_bans.ban_shortcut_of(writer, row);
     rechecks.spawn(
         settings.access.recheck_every,
-        reruns,
+        reruns(settings, stores, scheduler, &instances),
         scheduler.dispatch(),
         stores.insight.recorder.clone(),
         on_wrong_result,
         &groups.recording,
     );
     (tracker, rechecks, instances)
+}
+
+fn reruns(
+    settings: &Settings,
+    stores: &NodeStores,
+    scheduler: &SchedulerHandle,
+    instances: &Arc<Instances>,
+) -> Reruns {
+    Reruns::new(
+        Arc::clone(instances),
+        services::execution_settings(settings, scheduler, stores.identities.as_ref()),
+        Arc::clone(&stores.distrust) as _,
+        stores.identities.clone(),
+    )
 }
 
 /// Starts to record the load of this node and of the worker pools at intervals.

@@ -102,6 +102,7 @@ impl NodeStores {
         let folders = [
             crate::operator::identities::FOLDER,
             crate::node::estimates::FOLDER,
+            crate::node::spares::FOLDER,
             ShortcutBans::FOLDER,
         ];
         bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);

@@ -4,6 +4,7 @@
 //! Only the worker knows the secrets of a call, so `masking` removes them from build events here.
 
 mod masking;
+mod saves;
 
 use std::sync::Arc;
 
@@ -16,6 +17,8 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bbb_access::LOCAL_RUNNER_TOKEN;
 use bbb_build_events::proto::OrderedEvent;
+use bbb_client::FolderCache;
+use bbb_digest::InstanceName;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_reapi::{
@@ -25,7 +28,7 @@ use bbb_reapi::{
 use bbb_rows::CALL_ID_HEADER;
 use bbb_sync::Budget;
 use bbb_telemetry::HAS_SECRETS_HEADER;
-use bbb_worker::{ClusterProxy, OnBuild};
+use bbb_worker::{ClusterProxy, OnBuild, SaveStore};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -43,7 +46,7 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
-use self::masking::EventMasker;
+use self::{masking::EventMasker, saves::CallerSaves};
 
 /// The buffer of a connection within the process, in each direction.
 const LOCAL_BUFFER_BYTES: usize = 256 << 10;
@@ -182,6 +185,14 @@ impl ClusterProxy for RunnerProxy {
         let Ok(request) = request.body(Body::empty()) else { return false };
         let response = self.own_channel.clone().oneshot(request).await;
         response.is_ok_and(|response| response.status() == StatusCode::UNAUTHORIZED)
+    }
+
+    fn saves(&self, token: &str, instance: &InstanceName) -> Arc<dyn SaveStore> {
+        // On the shared connection, a transfer would delay stdin and the checks of callers.
+        let channel = (self.connect)().unwrap_or_else(|_| self.own_channel.clone());
+        let headers = HeaderMap::from_iter(bearer(token).map(|value| (AUTHORIZATION, value)));
+        let cache = FolderCache::new(channel, headers, instance.clone());
+        Arc::new(CallerSaves::new(cache, self.tasks.stop()))
     }
 }
 

@@ -243,6 +243,7 @@ fn worker_settings(
     worker.persistent_workers = settings.actions.persistent_workers;
     worker.memory_bytes = offer.capacity.memory_bytes;
     worker.job_hold = crate::flags::test_timers::TIMEOUTS.shorten(worker.job_hold);
+    worker.save_renewal = crate::flags::test_timers::SAVES.shorten(worker.save_renewal);
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;
     worker.is_bridged = settings.is_bridged;

@@ -6,6 +6,7 @@
 
 mod attributes;
 mod contents;
+mod folders;
 mod import;
 mod paths;
 mod restore;
@@ -17,17 +18,22 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_digest::{Digest, Function, InstanceName};
+use bbb_digest::{Digest, InstanceName};
 use bbb_platform::decimal::format_bytes;
 use bbb_tool_wire::{
     WireDigest,
     files::{RestoreRequest, RestoreResponse, TOOL},
 };
 
-use self::{paths::SavedPaths, restore::PartlyWritten, scan::TreeScan};
+pub use self::folders::{FolderCache, SavedFolder};
+use self::{
+    paths::SavedPaths,
+    restore::{PartlyWritten, RestorePlan},
+    scan::TreeScan,
+};
 use crate::{
     progress::Progress,
-    remote_cas::{LocalBlob, RemoteCas},
+    remote_cas::RemoteCas,
     retry::{RetryPolicy, is_denied, is_unavailable},
     server::ServerArgs,
     warn,
@@ -37,6 +43,8 @@ const INVALID_ENTRY: &str = "the entry is not valid";
 /// How often a save begins again without the files that have changed.
 const MAX_RESCANS: u32 = 3;
 const MAX_NAMED_FILES: usize = 5;
+/// The most files, folders and links of a restored entry.
+const MAX_ITEMS: usize = 5_000_000;
 
 /// The command line of `cache`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -193,9 +201,7 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
             options.leave_out(&changed_files_message(&scan.vanished))?;
         }
         check_paths(&scan, directory, &paths)?;
-        let encoded = attributes::encode(scan.metadata.values());
-        let attributes = Digest::of(Function::Sha256, &encoded);
-        scan.blobs.insert(attributes, LocalBlob::Bytes(encoded.into()));
+        let attributes = scan.add_attributes();
         let Err(error) = client.upload(&scan.blobs, &progress).await else {
             break (scan, attributes);
         };
@@ -210,13 +216,7 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         left_out.extend(changed);
         rescans += 1;
     };
-    let saved = Saved {
-        key,
-        root: WireDigest::of(scan.root),
-        attributes: Some(WireDigest::of(attributes)),
-        paths,
-        content_bytes: scan.content_bytes,
-    };
+    let saved = record_of(key, paths, &scan, attributes);
     client.post(TOOL, "save", &saved).await?;
     let [all, transferred] = [scan.content_bytes, progress.done_bytes()].map(format_bytes);
     Ok(format!(
@@ -224,6 +224,17 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         saved.key,
         scan.files.len()
     ))
+}
+
+fn record_of(key: String, paths: SavedPaths, scan: &TreeScan, attributes: Digest) -> Saved {
+    Saved {
+        key,
+        root: WireDigest::of(scan.root),
+        attributes: Some(WireDigest::of(attributes)),
+        paths,
+        content_bytes: scan.content_bytes,
+        description: None,
+    }
 }
 
 fn changed_files_message(files: &BTreeSet<PathBuf>) -> String {
@@ -275,8 +286,9 @@ async fn restore(
     let locations = all.locate(directory, &named)?;
     let local = TreeScan::of(directory, &all)?;
     let progress = Progress::new("Restoring");
-    let contents = contents::read(&client, &saves, &local, &progress).await?;
-    let written = restore::write(&client, &contents, &locations, &local, &progress).await?;
+    let contents = contents::read(&client, &saves, &local, &progress, MAX_ITEMS).await?;
+    let plan = RestorePlan::new(&contents, &locations, &local, restore::allowed_by_umask())?;
+    let written = restore::write(&client, plan, &locations, &progress).await?;
     // A save that lacks some of the named paths is only a fallback: those paths may have been
     // absent, or never part of the save.
     let is_whole = named.iter().all(|path| all.cover(path));

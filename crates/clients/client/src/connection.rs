@@ -121,6 +121,12 @@ impl ServerArgs {
 }
 
 impl Connection {
+    /// Uses a channel that another part of the program has opened.
+    pub(crate) fn over(channel: Channel, headers: HeaderMap) -> Self {
+        let (traffic, policy) = (ByteCounter::default(), RetryPolicy::WORKER);
+        Self { channel, headers, traffic, policy, credential: None }
+    }
+
     /// The same connection with another retry policy.
     pub(crate) fn with_policy(&self, policy: RetryPolicy) -> Self {
         Self { policy, ..self.clone() }

@@ -50,6 +50,7 @@ use std::io::{self, Write as _};
 
 pub use bazel_lines::BazelLines;
 pub use bazelrc::{BazelOptions, read_bazelrc};
+pub use cache::{FolderCache, SavedFolder};
 pub use completions::CompletionsArgs;
 pub use connection::{Connection, RenewedCredential};
 pub use invitation::Invitation;

@@ -38,7 +38,7 @@ use bbb_platform::{
     names::{IMAGE, IMAGE_SCHEME, SECRET_NAMES, SECRET_VALUES_BASE64},
     run::{
         CHECKOUT_HEADER, CLUSTER_PORT, FRESH, HOME, JOB, KEEPS_EDITS, KEPT_PATHS, PREVIOUS_CALL,
-        REPOSITORY, STDIN_LOG,
+        REPOSITORY, SAVE, STDIN_LOG, WARM,
     },
 };
 use bbb_reapi::{ToProto as _, proto::reapi, to_duration};
@@ -95,11 +95,18 @@ pub struct Args {
     /// Take this file or folder over from an earlier job, as a cache; give it to a job's first call
     #[arg(long, value_name = "PATH", value_parser = parse_kept)]
     keep: Vec<String>,
+    /// If the command passes, store the runner's caches, from which new runners then start
+    #[arg(long)]
+    save: bool,
+    /// Have idle workers run this shell command in a spare runner of the save, like 'bazel build
+    /// --nobuild //...'
+    #[arg(long, value_name = "COMMAND", requires = "save")]
+    warm: Option<String>,
     /// Interrupt the command after this long, and exit with 124 [default: the cluster's
     /// --max_action_timeout]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// End this job's runner, and start in a new one
+    /// End this job's runner, and start in a new one without any cache
     #[arg(long)]
     fresh: bool,
     /// The instance name [default: that of .bazelrc]
@@ -266,6 +273,8 @@ impl Args {
         properties.extend(input_log.map(|log| (STDIN_LOG, log.name.clone())));
         properties.extend(self.image().map(|image| (IMAGE, image)));
         properties.extend(self.fresh.then(|| (FRESH, "true".to_owned())));
+        properties.extend(self.save.then(|| (SAVE, "true".to_owned())));
+        properties.extend(self.warm.clone().map(|command| (WARM, command)));
         properties.extend((!self.secret.is_empty()).then(|| (SECRET_NAMES, self.secret.join(","))));
         let own_home = env::var("HOME").unwrap_or_default();
         let in_runner = |path: &String| path_in_runner(path, checkout, own_home.as_ref());

@@ -215,6 +215,10 @@ impl<E: Executor> Executor for Killable<E> {
     fn runners(&self) -> Vec<RunnerState> {
         self.executor.runners()
     }
+
+    fn unfinished_saves(&self) -> usize {
+        self.executor.unfinished_saves()
+    }
 }
 
 impl<E: Executor> fmt::Display for Killable<E> {

@@ -11,6 +11,10 @@ pub const MAX_IDLE_RUNNERS: usize = 16;
 /// The most idle runners of a worker, with those that jobs hold.
 pub const MAX_RUNNERS: usize = 128;
 
+/// The [`CallGrant::owner`] and the identity of a call by which the cluster prepares a *spare*: a
+/// runner that has a save's caches, and waits for a job.
+pub const SPARE: &str = "spare";
+
 /// Even a worker with one slot serves this many calls at once.
 const MIN_CALLS: u32 = 2;
 
@@ -87,6 +91,14 @@ impl fmt::Debug for CallGrant {
     }
 }
 
+impl CallGrant {
+    /// Whether the call prepares a [spare](SPARE). Its action is that of the call which has made
+    /// the save, and that action's command must not run.
+    pub fn is_spare(&self) -> bool {
+        self.owner == SPARE
+    }
+}
+
 impl SubmissionKind {
     /// The grant of a call; `None` for an action.
     pub const fn grant(&self) -> Option<&Arc<CallGrant>> {
@@ -101,6 +113,11 @@ impl Submission {
     /// Whether it is a call of the subcommand `run`.
     pub const fn is_call(&self) -> bool {
         self.kind.grant().is_some()
+    }
+
+    /// Whether it is a call that a client waits for, and so none that prepares a spare.
+    pub fn is_call_of_job(&self) -> bool {
+        self.kind.grant().is_some_and(|grant| !grant.is_spare())
     }
 }
 

@@ -99,6 +99,11 @@ impl Error {
         }
     }
 
+    /// The message without the step that has failed, for a sentence that names that step itself.
+    pub(crate) fn cause(&self) -> String {
+        with_causes(error::Error::source(self).unwrap_or(self))
+    }
+
     /// Whether more free disk space could have prevented the error.
     pub(crate) fn is_out_of_space(&self) -> bool {
         let causes = iter::successors(error::Error::source(self), |cause| cause.source());

@@ -26,6 +26,11 @@ pub trait Executor: Send + Sync + fmt::Display + 'static {
     fn runners(&self) -> Vec<RunnerState> {
         Vec::new()
     }
+
+    /// How many saves of runners it is still storing, after their calls have ended.
+    fn unfinished_saves(&self) -> usize {
+        0
+    }
 }
 
 /// The handle through which an executor reports progress. Cheap to clone, never blocks.

@@ -53,7 +53,7 @@ pub use run::host_tools::host_tools;
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
-pub use run::runners::{ClusterProxy, OnBuild};
+pub use run::runners::{ClusterProxy, OnBuild, SaveStore, StoredSave};
 pub use run::{CommandRunner, FinishedCommand, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;

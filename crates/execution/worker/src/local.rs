@@ -408,6 +408,10 @@ impl<S: Stager, R: CommandRunner> Executor for LocalExecutor<S, R> {
         self.runners.as_ref().map(|runners| runners.states()).unwrap_or_default()
     }
 
+    fn unfinished_saves(&self) -> usize {
+        self.runners.as_ref().map_or(0, |runners| runners.unfinished_saves())
+    }
+
     /// Stages the task and drops the exec root, which leaves its inputs in the local caches.
     async fn warm(&self, task: Task) {
         let action = task.submission.key.action;

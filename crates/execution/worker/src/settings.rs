@@ -65,6 +65,9 @@ pub struct Settings {
     pub memory_bytes: u64,
     /// How long after a call its runner passes to no other job.
     pub job_hold: Duration,
+    /// How long saves may descend from one cold start. Others than their writer use them for twice
+    /// as long.
+    pub save_renewal: Duration,
     /// Which exec roots are kept for debugging.
     pub keep: KeepExecRoots,
     /// How long fetching and staging may take.
@@ -90,6 +93,8 @@ const DEADLINE: Duration = Duration::from_secs(30 * 60);
 
 /// Long enough for the steps that a CI job runs on its own machine between two calls.
 const JOB_HOLD: Duration = Duration::from_secs(5 * 60);
+
+const SAVE_RENEWAL: Duration = Duration::from_hours(7 * 24);
 
 /// An overlay costs about as much: the kernel creates ten files to mount it, and its layers more.
 const COPIED_FILES: u64 = 32;
@@ -134,6 +139,7 @@ impl Settings {
             persistent_workers: 0,
             memory_bytes: u64::MAX,
             job_hold: JOB_HOLD,
+            save_renewal: SAVE_RENEWAL,
             keep: KeepExecRoots::None,
             fetch_deadline: DEADLINE,
             upload_deadline: DEADLINE,

@@ -54,6 +54,10 @@ impl<E: Executor> Executor for RetryTerminated<E> {
     fn runners(&self) -> Vec<RunnerState> {
         self.executor.runners()
     }
+
+    fn unfinished_saves(&self) -> usize {
+        self.executor.unfinished_saves()
+    }
 }
 
 impl<E: fmt::Display> fmt::Display for RetryTerminated<E> {

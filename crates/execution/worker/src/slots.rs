@@ -224,7 +224,8 @@ impl WorkerLoop {
                 },
             }
             self.apply_effects();
-            self.call_drain.set_left(self.table.calls_left());
+            let calls_left = self.table.calls_left();
+            self.call_drain.set_left(calls_left.map(|it| it + self.executor.unfinished_saves()));
             if self.handles.is_empty() && !self.table.is_draining() {
                 self.warming.start_next(&self.executor, &self.tasks);
             }

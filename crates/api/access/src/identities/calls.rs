@@ -44,6 +44,8 @@ enum CallerCredential {
     Token([u8; 32]),
     /// A CI job's token may expire within minutes, so only its claims count.
     Issuer(String, Claims),
+    /// No caller: the cluster prepares a spare runner, which may only read.
+    Spare,
 }
 
 impl Identities {
@@ -72,9 +74,28 @@ impl Identities {
                 ),
             },
         };
+        self.sealed_call_token(credential, client.certificate_fingerprint, instance, lifetime)
+    }
+
+    /// A token with which a spare runner reads `instance`. `None` while the cluster's secret is
+    /// missing, or if the name would be a pattern for other instances too.
+    pub fn spare_token(&self, instance: &InstanceName, lifetime: Duration) -> Option<String> {
+        if instance.as_str().contains('*') {
+            return None;
+        }
+        self.sealed_call_token(CallerCredential::Spare, None, instance, lifetime)
+    }
+
+    fn sealed_call_token(
+        &self,
+        caller: CallerCredential,
+        certificate_fingerprint: Option<[u8; 32]>,
+        instance: &InstanceName,
+        lifetime: Duration,
+    ) -> Option<String> {
         let token = CallToken {
-            caller: credential,
-            certificate_fingerprint: client.certificate_fingerprint,
+            caller,
+            certificate_fingerprint,
             instance: instance.to_string(),
             expires: now().saturating_add(lifetime.as_secs()),
         };
@@ -102,6 +123,13 @@ impl Identities {
             CallerCredential::Certificate(name) => identify(Subject::Certificate(name)),
             CallerCredential::Token(hash) => self.identify_token(TokenHash(*hash)).await,
             CallerCredential::Issuer(name, claims) => identify(Subject::Claims(name, claims)),
+            CallerCredential::Spare => {
+                let mut identity = Identity::of_header("spare", Rights::READ.with(Rights::RUN));
+                for grant in &mut identity.grants {
+                    grant.instances = [token.instance.clone()].into();
+                }
+                Ok((identity, u64::MAX))
+            }
         }?;
         if !identity.grant(&token.instance).is_some_and(|it| it.rights.allows_any(Rights::RUN)) {
             return Err(Error::invalid("the caller no longer has the right run"));

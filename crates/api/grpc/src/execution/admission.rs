@@ -26,6 +26,7 @@ use super::{
     message,
     platform_headers::PlatformHeaders,
     reuse::{CacheMiss, ReuseMode, input_layer_use},
+    spares::ExpectedSave,
 };
 use crate::{
     context::{instance, request_digest},
@@ -49,6 +50,8 @@ pub(super) struct Completion {
     pub(super) outputs: Option<ExpectedOutputs>,
     /// A line for the response's message.
     pub(super) note: Option<&'static str>,
+    /// The shared save that a call of `run` makes if it passes.
+    pub(super) save: Option<ExpectedSave>,
 }
 
 impl Execution {
@@ -128,13 +131,26 @@ impl Execution {
         let note = headers.secrets.unnamed_note(&options.secret_names, &loaded.command);
         let mut outcome =
             self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining, note).await;
-        if let AdmissionOutcome::Admitted(submission, Some(pending), _) = &mut outcome
-            && let Some(builds) = self.builds.as_ref().filter(|_| options.call.is_some())
-        {
-            let call = call_build::start_of(caller, submission, &loaded.command, sent);
-            pending.record_as_call(builds.clone(), call, &loaded.command);
+        if options.call.is_some() {
+            self.follow_call(&mut outcome, (caller, sent), &loaded, &options);
         }
         Ok(outcome)
+    }
+
+    /// Has an admitted call of `run` recorded as a build, and its save reported.
+    fn follow_call(
+        &self,
+        outcome: &mut AdmissionOutcome,
+        (caller, sent): (&Caller, &HeaderMap),
+        loaded: &LoadedAction,
+        options: &ActionOptions,
+    ) {
+        let AdmissionOutcome::Admitted(submission, pending, completion) = outcome else { return };
+        completion.save = self.expected_save(caller, submission, options);
+        if let Some((pending, builds)) = pending.as_mut().zip(self.builds.clone()) {
+            let call = call_build::start_of(caller, submission, &loaded.command, sent);
+            pending.record_as_call(builds, call, &loaded.command);
+        }
     }
 
     /// Answers a valid cache miss with the `reusable` result if there is one and reuse is on.
@@ -174,7 +190,7 @@ impl Execution {
         AdmissionOutcome::Admitted(
             Box::new(submission),
             pending,
-            Box::new(Completion { inlining, outputs, note }),
+            Box::new(Completion { inlining, outputs, note, save: None }),
         )
     }
 

@@ -19,7 +19,7 @@ use super::Execution;
 use crate::status::{self, IntoStatus as _};
 
 /// A call's token lasts for the call's timeout, and this long for its wait in the queue.
-const TOKEN_MARGIN: Duration = Duration::from_hours(1);
+pub(super) const TOKEN_MARGIN: Duration = Duration::from_hours(1);
 
 /// The limit on the value of [`CHECKOUT_HEADER`].
 const MAX_CHECKOUT_BYTES: usize = 256;
@@ -102,11 +102,11 @@ fn runner_keys(
 
 /// Lists of byte strings, encoded so that different lists never give the same bytes.
 #[derive(Clone, Default)]
-struct Fields(Vec<u8>);
+pub(super) struct Fields(Vec<u8>);
 
 impl Fields {
     /// Adds a list. Each item follows a 1 and its length, and a 0 ends the list.
-    fn with(mut self, list: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
+    pub(super) fn with(mut self, list: impl IntoIterator<Item: AsRef<[u8]>>) -> Self {
         for item in list {
             let item = item.as_ref();
             self.0.push(1);
@@ -122,7 +122,7 @@ impl Fields {
     }
 
     /// The start of the digest.
-    fn short_hash(&self) -> u64 {
+    pub(super) fn short_hash(&self) -> u64 {
         self.digest().hash().first_chunk().map_or(0, |start| u64::from_be_bytes(*start))
     }
 }

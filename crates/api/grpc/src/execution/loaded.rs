@@ -25,13 +25,14 @@ use crate::status::{self, IntoStatus as _};
 /// long.
 const MAX_MESSAGE_BYTES: u64 = 16 << 20;
 
-/// Builds the submissions for rechecks, which execute a cached action again.
-#[derive(Debug)]
+/// Builds the cluster's own submissions of actions that have run before: for rechecks, and for
+/// spare runners.
+#[derive(Clone, Debug)]
 pub struct Reruns {
     instances: Arc<Instances>,
     settings: ExecutionSettings,
     cache: Arc<dyn CacheStateSource>,
-    identities: Option<Arc<Identities>>,
+    pub(super) identities: Option<Arc<Identities>>,
 }
 
 impl Reruns {
@@ -44,10 +45,9 @@ impl Reruns {
     ) -> Self {
         Self { instances, settings, cache, identities }
     }
-}
 
-impl Rerun for Reruns {
-    async fn submission(&self, key: ActionKey) -> Option<Submission> {
+    /// `None` if the action or one of its inputs is gone.
+    pub(super) async fn load(&self, key: ActionKey) -> Option<Submission> {
         let stores = self.instances.get(&key.instance);
         let Ok(ActionLookup::Loaded(loaded)) = load_action(&stores, key.action).await else {
             return None;
@@ -55,8 +55,14 @@ impl Rerun for Reruns {
         let options = loaded.options().ok()?;
         let mut submission = loaded.submission(key, &options, self.settings).ok()?;
         self.cache.cache_state().await.apply_to(&mut submission);
+        Some(submission)
+    }
+}
+
+impl Rerun for Reruns {
+    async fn submission(&self, key: ActionKey) -> Option<Submission> {
         // An action whose second execution could do harm is not rechecked.
-        submission.may_repeat.then_some(submission)
+        self.load(key).await.filter(|submission| submission.may_repeat)
     }
 
     fn route_without_scope(&self, submission: &mut Submission) {

@@ -82,6 +82,7 @@ struct Hit {
 async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
     match (&context.head.method, context.key) {
         (&Method::POST, "save") => save(context).await,
+        (&Method::POST, "may-save") => context.require(Rights::UPLOAD).map(|()| ().into_response()),
         (&Method::POST, "restore") => restore(context).await,
         (&Method::DELETE, key) if !key.is_empty() => {
             let key = percent_decode_str(key).decode_utf8();

@@ -19,10 +19,6 @@ use crate::{
     remote_cas::{LocalBlob, RemoteCas},
 };
 
-/// Bounds the expanded tree. A few `Directory` messages that name the same child many times can
-/// describe a tree of any size.
-const MAX_ITEMS: usize = 5_000_000;
-
 /// Everything at or below the saved paths. The parent of an item is a folder among them, or lies
 /// above those paths.
 pub(super) type Contents = BTreeMap<PathBuf, SavedItem>;
@@ -43,14 +39,16 @@ pub(super) enum SavedItemKind {
 }
 
 /// Each of `saves` replaces what the earlier ones have at its paths. Directories that `local` has
-/// are not downloaded.
+/// are not downloaded. `max_items` bounds the expanded tree, because a few `Directory` messages
+/// that name the same child many times can describe a tree of any size.
 pub(super) async fn read(
     blobs: &RemoteCas,
     saves: &[Saved],
     local: &TreeScan,
     progress: &Progress,
+    max_items: usize,
 ) -> anyhow::Result<Contents> {
-    let reader = TreeReader { blobs, local, progress };
+    let reader = TreeReader { blobs, local, progress, max_items };
     let mut all = Contents::new();
     for saved in saves {
         let mut contents =
@@ -93,11 +91,12 @@ struct TreeReader<'a> {
     blobs: &'a RemoteCas,
     local: &'a TreeScan,
     progress: &'a Progress,
+    max_items: usize,
 }
 
 impl TreeReader<'_> {
     /// Lists a tree level by level. `earlier_items`, the count from earlier saves, counts against
-    /// [`MAX_ITEMS`].
+    /// `max_items`.
     async fn tree(&self, root: Digest, earlier_items: usize) -> anyhow::Result<Contents> {
         let mut items = Vec::new();
         let mut level = vec![(PathBuf::new(), root)];
@@ -122,7 +121,8 @@ impl TreeReader<'_> {
                 level.extend(children.map(|it| (folder.join(it.name.as_str()), it.digest)));
                 items.push((folder, SavedItemKind::Folder));
                 let count = earlier_items + items.len() + level.len();
-                anyhow::ensure!(count <= MAX_ITEMS, "the entry has over {MAX_ITEMS} files");
+                let limit = self.max_items;
+                anyhow::ensure!(count <= limit, "the entry has over {limit} files");
             }
         }
         Ok(items.into_iter().map(|(path, kind)| (path, SavedItem::new(kind))).collect())

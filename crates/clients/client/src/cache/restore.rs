@@ -59,7 +59,7 @@ struct StagedDownloads {
 
 /// The steps of a restore, in their order. Paths are absolute.
 #[derive(Default)]
-struct RestorePlan<'a> {
+pub(super) struct RestorePlan<'a> {
     /// Empty local folders to remove, because the entry has a file or symlink in their place.
     empty_folders: Vec<PathBuf>,
     /// Parents first.
@@ -77,16 +77,13 @@ struct RestorePlan<'a> {
 /// Returns how many files got a new content.
 ///
 /// # Errors
-/// A [`RestoreConflict`] if a folder with files is in the place of a file or link.
 /// [`PartlyWritten`] if a file was replaced.
 pub(super) async fn write(
     blobs: &RemoteCas,
-    contents: &Contents,
+    mut plan: RestorePlan<'_>,
     locations: &RestoreLocations,
-    local: &TreeScan,
     progress: &Progress,
 ) -> anyhow::Result<usize> {
-    let mut plan = RestorePlan::new(contents, locations, local)?;
     for (path, mode_and_mtime) in
         plan.folders.iter().filter(|(path, _)| !plan.new_folders.contains(path))
     {
@@ -166,13 +163,17 @@ impl StagedDownloads {
 }
 
 impl<'a> RestorePlan<'a> {
-    fn new(
+    /// Files get only the `allowed` permissions.
+    ///
+    /// # Errors
+    /// A [`RestoreConflict`] if a folder with files is in the place of a file or link.
+    pub(super) fn new(
         contents: &'a Contents,
         locations: &RestoreLocations,
         local: &TreeScan,
+        allowed: u32,
     ) -> anyhow::Result<Self> {
         let mut plan = Self::default();
-        let allowed = allowed_by_umask();
         // As with tar, the umask does not apply to the saved modes for root.
         let allowed_if_saved = if geteuid().is_root() { PERMISSIONS } else { allowed };
         for (relative, item) in contents {
@@ -226,14 +227,14 @@ fn original_of<'a>(item: &SavedItem, contents: &'a Contents) -> Option<&'a PathB
 }
 
 /// The umask can be read only by setting it. No other thread creates files meanwhile.
-fn allowed_by_umask() -> u32 {
+pub(super) fn allowed_by_umask() -> u32 {
     let mask = umask(Mode::RWXG | Mode::RWXO);
     umask(mask);
     // A mode has 16 bits on macOS.
     PERMISSIONS & !(u64::from(mask.bits()) as u32)
 }
 
-fn make_writable_folder(path: &Path, mode: u32) -> io::Result<()> {
+pub(super) fn make_writable_folder(path: &Path, mode: u32) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(current) if current.is_dir() && current.mode() & OWNER_RWX == OWNER_RWX => Ok(()),
         Ok(current) if current.is_dir() => {

@@ -17,7 +17,7 @@ use bbb_reapi::{ToProto as _, proto::reapi};
 use bbb_store::HashedFile;
 use prost::Message as _;
 
-use super::paths::SavedPaths;
+use super::{attributes, paths::SavedPaths};
 use crate::remote_cas::LocalBlob;
 
 /// The tree of some paths below a folder. Its maps have relative paths.
@@ -92,6 +92,14 @@ impl TreeScan {
             scan.root = scan.add_folder(base, Path::new(""), children);
         }
         Ok(scan)
+    }
+
+    /// Adds the blob with the times, modes and hard links, and returns its digest.
+    pub(super) fn add_attributes(&mut self) -> Digest {
+        let encoded = attributes::encode(self.metadata.values());
+        let digest = Digest::of(Function::Sha256, &encoded);
+        self.blobs.insert(digest, LocalBlob::Bytes(encoded.into()));
+        digest
     }
 
     /// The files that were written, replaced or removed since the scan listed them.

@@ -21,7 +21,7 @@ use crate::{
     },
     run::{
         CommandRunner,
-        runners::{Call, ClusterProxy, EndedCall, Pool, Runners},
+        runners::{Call, ClusterProxy, EndedCall, Pool, ReadyCopies, Runners},
     },
     stage::Stager,
 };
@@ -48,6 +48,8 @@ impl LocalExecutor {
             tasks: tasks.clone(),
             idle_memory: Arc::clone(&self.runner.idle_memory),
             pool: Arc::new(Pool::new(self.settings.job_hold)),
+            ready: ReadyCopies::default(),
+            uploads: Arc::default(),
         };
         self.runners = Some(runners.start());
         self

@@ -33,9 +33,19 @@ pub(crate) struct PoolUsage {
 /// Idle processes end in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Worth {
-    /// Whether a job would lose the files of its earlier steps.
-    pub(crate) is_held: bool,
+    pub(crate) need: Need,
     pub(crate) idle_since: Instant,
+}
+
+/// Why an idle process is kept.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    /// It is a spare runner, which nobody has used yet.
+    Spare,
+    /// Later work may use it again.
+    Warm,
+    /// A job would lose the files of its earlier steps.
+    Held,
 }
 
 pub(crate) struct IdleMemory {
@@ -124,12 +134,11 @@ mod tests {
     #[test]
     fn all_pools_share_half_of_the_memory_and_a_held_runner_ends_last() {
         let start = Instant::now();
-        let worth = |(is_held, seconds)| Worth {
-            is_held,
-            idle_since: start + Duration::from_secs(seconds),
-        };
-        let pool = |idle: [(bool, u64); 2]| Arc::new(Pool(Mutex::new(idle.map(worth).into())));
-        let pools = [pool([(true, 0), (false, 1)]), pool([(false, 3), (false, 2)])];
+        let worth =
+            |(need, seconds)| Worth { need, idle_since: start + Duration::from_secs(seconds) };
+        let pool = |idle: [(Need, u64); 2]| Arc::new(Pool(Mutex::new(idle.map(worth).into())));
+        let pools =
+            [pool([(Need::Held, 0), (Need::Warm, 1)]), pool([(Need::Warm, 2), (Need::Spare, 3)])];
         let counts = || pools.each_ref().map(|pool| lock(&pool.0).len());
         let memory = IdleMemory::new(100);
         for pool in &pools {

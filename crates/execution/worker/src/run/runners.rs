@@ -4,13 +4,22 @@
 //! This file has the background work, which ends idle runners when they expire, take too much or
 //! lose their caller. `pool` decides which runner a call gets. `runner` is one `sandbox` with its
 //! folder, `call` takes it through one `command`, and `caches` lists what passes to the next job.
+//!
+//! A *save* is a copy of those caches in the cluster. `saves` finds the one for a call, `saving`
+//! makes one, `ready` keeps it on this worker's disk, and `spare` prepares a runner from it ahead of
+//! a job. `origin` says where a call's runner comes from.
 
 mod caches;
 mod call;
 mod command;
+mod origin;
 mod pool;
+mod ready;
 mod runner;
 mod sandbox;
+mod saves;
+mod saving;
+mod spare;
 
 use std::{
     io,
@@ -18,6 +27,7 @@ use std::{
     time::Duration,
 };
 
+use bbb_digest::InstanceName;
 use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
@@ -27,9 +37,11 @@ use futures::{future::join_all, stream::BoxStream};
 use tokio::{net::TcpStream, time};
 
 use self::runner::Runner;
+pub use self::saves::{SaveStore, StoredSave};
 pub(crate) use self::{
     call::{Call, EndedCall},
     pool::Pool,
+    ready::ReadyCopies,
 };
 use crate::{
     coordinator::Coordinator,
@@ -68,6 +80,9 @@ pub trait ClusterProxy: Send + Sync + 'static {
 
     /// Whether the cluster says that the caller behind `token` may no longer use `run`.
     async fn is_revoked(&self, token: &str) -> bool;
+
+    /// The saves of `instance`, as the caller behind `token` reads and writes them.
+    fn saves(&self, token: &str, instance: &InstanceName) -> Arc<dyn SaveStore>;
 }
 
 /// Receives an invocation id.
@@ -85,6 +100,9 @@ pub(crate) struct Runners {
     pub(crate) tasks: TaskGroup,
     pub(crate) idle_memory: Arc<IdleMemory>,
     pub(crate) pool: Arc<Pool>,
+    pub(crate) ready: ReadyCopies,
+    /// Each upload of a save holds a clone.
+    pub(crate) uploads: Arc<()>,
 }
 
 impl Runners {
@@ -103,6 +121,10 @@ impl Runners {
 
     pub(crate) fn states(&self) -> Vec<RunnerState> {
         self.pool.states()
+    }
+
+    pub(crate) fn unfinished_saves(&self) -> usize {
+        Arc::strong_count(&self.uploads) - 1
     }
 
     async fn sweep(&self) {

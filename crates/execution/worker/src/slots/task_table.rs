@@ -243,9 +243,9 @@ impl TaskTable {
         });
     }
 
-    /// How many calls the worker has; `None` while it takes further ones.
+    /// How many calls of jobs the worker has; `None` while it takes further ones.
     pub(super) fn calls_left(&self) -> Option<usize> {
-        let calls = self.entries.values().filter(|entry| entry.task.submission.is_call());
+        let calls = self.entries.values().filter(|entry| entry.task.submission.is_call_of_job());
         self.refuses_calls.then(|| calls.count())
     }
 

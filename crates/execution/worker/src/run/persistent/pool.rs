@@ -18,7 +18,7 @@ use super::{
     Declined, PersistentExecution, PersistentStats, action::WorkerKey, decline,
     process::WorkerProcess, protocol::Protocol,
 };
-use crate::run::idle_memory::{IdleMemory, IdlePool, PoolUsage, Worth};
+use crate::run::idle_memory::{IdleMemory, IdlePool, Need, PoolUsage, Worth};
 
 /// A process ends after this long without a request. A tool that does not work is tried again after
 /// the same time.
@@ -183,7 +183,7 @@ impl IdlePool for ProcessPool {
     fn usage(&self) -> PoolUsage {
         let idle_bytes = self.stats().idle_bytes;
         let longest_idle = lock(&self.state).idle.front().map(|idle| idle.since);
-        let next_to_end = longest_idle.map(|idle_since| Worth { is_held: false, idle_since });
+        let next_to_end = longest_idle.map(|idle_since| Worth { need: Need::Warm, idle_since });
         PoolUsage { idle_bytes, unreserved_bytes: 0, next_to_end }
     }
 

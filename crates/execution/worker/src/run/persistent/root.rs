@@ -3,7 +3,8 @@
 //! results to the action's own exec root. Whatever else the tool has created stays.
 //!
 //! A runner of the subcommand `run` has such a folder too, as a part of its `checkout`. In there,
-//! `git` completes the repositories, and `leftovers` removes what an earlier job has made.
+//! `git` completes the repositories, `leftovers` removes what an earlier job has made, and `saved`
+//! copies the caches into a save and back.
 //!
 //! The tool is suspended meanwhile, but it could set a timer that sends it `SIGCONT`, so safety
 //! does not rest on the suspension:
@@ -19,6 +20,7 @@ mod git;
 mod inputs;
 pub(in crate::run) mod leftovers;
 mod outputs;
+pub(in crate::run) mod saved;
 
 use std::{
     ffi::{CStr, CString},

@@ -7,7 +7,6 @@
 use std::{
     fs::File,
     io::Write as _,
-    path::PathBuf,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -21,17 +20,18 @@ use tokio::{sync::oneshot, time};
 
 use super::{
     Runners,
+    caches::kept_paths,
     command::{CommandEnd, NoEnd},
     pool::{BusyEntry, Found, RunnerKey, Wanted},
     runner::Runner,
 };
 use crate::{
     coordinator::LiveLogs,
-    error::{Error, RetryCause, blocking, within},
+    error::{Error, RetryCause, blocking},
     executor::TaskReporter,
     folder::scratch::MonitoredAction,
     note::Note,
-    run::{FinishedCommand, SANDBOX_GRACE, persistent::root::checkout::EarlierChanges},
+    run::{FinishedCommand, SANDBOX_GRACE, persistent::root::leftovers::KeptPaths},
     stage::prepared::PreparedAction,
 };
 
@@ -65,8 +65,10 @@ pub(super) type ResultSender = oneshot::Sender<Result<EndedCall, Error>>;
 pub(super) struct BusyRunner {
     pub(super) runner: Runner,
     pub(super) monitored: MonitoredAction,
-    is_warm: bool,
-    _pin: ExternalPin,
+    /// Whether an earlier call has had it, also one that has prepared it as a spare.
+    pub(super) is_warm: bool,
+    pub(super) was_spare: bool,
+    pub(super) _pin: ExternalPin,
 }
 
 impl Call {
@@ -74,7 +76,11 @@ impl Call {
     pub(crate) async fn run(self) -> Result<EndedCall, Error> {
         let (mut sender, result) = oneshot::channel();
         self.runners.tasks.clone().spawn("call", async move {
-            let ended = self.serve(&mut sender).await;
+            let ended = if self.grant.is_spare() {
+                Box::pin(self.prepare_spare(&mut sender)).await
+            } else {
+                self.serve(&mut sender).await
+            };
             let _ = sender.send(ended);
         });
         result
@@ -114,10 +120,20 @@ impl Call {
             ),
         })?;
         let mut causes = Vec::from_iter(loss);
-        if causes.is_empty() {
-            if !sender.is_closed() {
-                causes.extend(self.copy_outputs(&busy).await.err().map(|it| with_causes(&it)));
-            }
+        let is_lost = !causes.is_empty();
+        if !is_lost && !sender.is_closed() {
+            causes.extend(self.copy_outputs(&busy).await.err().map(|it| with_causes(&it)));
+        }
+        let has_passed =
+            exit.has_passed() && own_failure.is_none() && causes.is_empty() && !sender.is_closed();
+        busy.runner.lineage.note_call(&self.options, has_passed);
+        if self.options.saves {
+            let has_had_secret = !entry.secret_values.is_empty();
+            let line = self.save(&mut busy.runner, has_passed, has_had_secret).await;
+            // The verdict does not depend on the save.
+            let _ = self.say(&line);
+        }
+        if !is_lost {
             self.release(entry, busy).await;
         }
         self.prepared.notes.extend(causes.into_iter().map(Note::Cause));
@@ -125,7 +141,7 @@ impl Call {
         Ok(EndedCall { finished: FinishedCommand { own_failure, ..finished }, live_logs })
     }
 
-    fn wanted(&self) -> Wanted<'_> {
+    pub(super) fn wanted(&self) -> Wanted<'_> {
         let Self { prepared, grant, options, .. } = self;
         let (image, submission) = (prepared.image.as_ref(), &prepared.task().submission);
         let key = RunnerKey {
@@ -146,85 +162,13 @@ impl Call {
         Wanted { key, id: &submission.invocation, grant, options, secrets, state }
     }
 
-    /// A runner that has the call's files: the one that was found if that works, or else a new one.
-    /// Tells the caller which.
-    async fn updated_runner(
-        &self,
-        entry: &BusyEntry,
-        found: Found<Runner>,
-    ) -> Result<BusyRunner, Error> {
-        let deadline = self.runners.settings.fetch_deadline;
-        let was_own = matches!(found, Found::Own { .. });
-        let lacks_previous = matches!(found, Found::Own { has_previous_call: false, .. });
-        let warm = within("updating a runner", deadline, self.warm_runner(found)).await;
-        // An earlier command may have caused it, for example by a folder's permissions.
-        let warm =
-            warm.inspect_err(|it| tracing::debug!(error = with_causes(it), "Replacing a runner"));
-        let busy = match warm {
-            Ok(Some(busy)) => busy,
-            _ => within("updating a runner", deadline, self.new_runner()).await?,
-        };
-        let has_steps = (was_own || self.options.previous_call.is_some()) && !self.options.is_fresh;
-        if was_own && busy.is_warm {
-            if lacks_previous {
-                self.say("this job's previous call had another runner, so its files are not here")?;
-            }
-        } else if entry.is_beside_another {
-            self.say("another call has this job's runner, so the files of its earlier steps are not here")?;
-        } else if has_steps {
-            self.say("this job's runner has ended or is busy, so the files of its earlier steps are gone")?;
-        }
-        Ok(busy)
+    /// What this call's job takes over, if Bazel's servers with these command lines live on.
+    pub(super) fn kept_paths(&self, bazel_servers: &[Vec<String>]) -> KeptPaths {
+        kept_paths(self.prepared.environment(), &self.options.kept_paths, bazel_servers)
     }
 
-    async fn warm_runner(&self, found: Found<Runner>) -> Result<Option<BusyRunner>, Error> {
-        let (mut runner, is_own) = match found {
-            Found::Own { runner, .. } => (runner, true),
-            Found::OfAnotherJob(runner) => (runner, false),
-            Found::Nothing => return Ok(None),
-        };
-        let Some(pin) = runner.pin_if_intact().await else { return Ok(None) };
-        let earlier = if !is_own {
-            let kept;
-            (runner, kept) = runner.end_job(self).await?;
-            EarlierChanges::Go(kept)
-        } else if self.options.keeps_edits {
-            EarlierChanges::Stay
-        } else {
-            EarlierChanges::StayBesideSentFiles
-        };
-        let mut busy = self.watch(runner, pin, /* is_warm */ true);
-        let restored = busy.runner.update(self, earlier).await?;
-        self.name_restored(&restored)?;
-        Ok(Some(busy))
-    }
-
-    async fn new_runner(&self) -> Result<BusyRunner, Error> {
-        let (runner, pin) = Runner::start(self).await?;
-        let mut busy = self.watch(runner, pin, /* is_warm */ false);
-        busy.runner.update(self, EarlierChanges::StayBesideSentFiles).await?;
-        let mut line = format!("cold start in a new runner on {}", self.runners.settings.worker);
-        line.extend(self.network_refusal.iter().map(|why| format!(", without the network: {why}")));
-        self.say(&line).map(|()| busy)
-    }
-
-    fn watch(&self, runner: Runner, _pin: ExternalPin, is_warm: bool) -> BusyRunner {
-        let counted_bytes = runner.space.counted_bytes.load(Ordering::Relaxed);
-        let monitored = self.runners.disk_monitor.begin_beyond(&runner.space.folder, counted_bytes);
-        BusyRunner { runner, monitored, is_warm, _pin }
-    }
-
-    /// Git changes its own files at any time, so those are not named.
-    fn name_restored(&self, restored: &[PathBuf]) -> Result<(), Error> {
-        let mut files = restored.iter().filter(|path| path.iter().all(|name| name != ".git"));
-        let Some(first) = files.next() else { return Ok(()) };
-        let mut line = format!("undid an earlier command's change of ~/{}", first.display());
-        line.extend(Some(files.count()).filter(|it| *it > 0).map(|it| format!(" and {it} more")));
-        self.say(&line)
-    }
-
-    /// Adds a line to the command's stderr, before the command starts.
-    fn say(&self, line: &str) -> Result<(), Error> {
+    /// Adds a line to the command's stderr, while the command does not run.
+    pub(super) fn say(&self, line: &str) -> Result<(), Error> {
         let line = format!("buildbuildbuild: {}\n", line.replace(char::is_control, " "));
         let stderr = File::options().append(true).open(self.prepared.stderr());
         let written = stderr.and_then(|mut file| file.write_all(line.as_bytes()));
@@ -249,7 +193,11 @@ impl Call {
     }
 
     /// Suspends the runner and gives it back to the pool.
-    async fn release(&self, entry: BusyEntry, BusyRunner { mut runner, _pin, .. }: BusyRunner) {
+    pub(super) async fn release(
+        &self,
+        entry: BusyEntry,
+        BusyRunner { mut runner, _pin, .. }: BusyRunner,
+    ) {
         let control = runner.sandbox.session.control();
         let suspending =
             async { Some((control.suspend().await.ok()?, control.measure().await.ok()?)) };

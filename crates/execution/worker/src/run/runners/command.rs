@@ -158,6 +158,12 @@ impl Call {
             let path = environment.entry("PATH".into()).or_insert(DEFAULT_SEARCH_PATH.into());
             *path = format!("{path}:{HOME}/{STAND_INS}");
         }
+        let arguments = if self.grant.is_spare() {
+            let command = self.options.warm_command.as_deref().unwrap_or_default();
+            ["sh", "-c", command].map(Into::into).into()
+        } else {
+            prepared.arguments().map(Into::into).collect()
+        };
         Request {
             environment: environment
                 .into_iter()
@@ -168,7 +174,7 @@ impl Call {
             working_directory: prepared.loaded.command.working_directory.as_str().into(),
             limits: self.runners.settings.limits,
             ..Request::new(
-                prepared.arguments().map(Into::into).collect(),
+                arguments,
                 prepared.root.clone(),
                 prepared.folder.part(FolderPart::Temporary),
                 prepared.stdout(),

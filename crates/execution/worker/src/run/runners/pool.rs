@@ -15,12 +15,12 @@ use std::{
 use bbb_digest::Digest;
 use bbb_platform::run::CallOptions;
 use bbb_sandbox_api::{Network, User};
-use bbb_scheduler::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, RunnerState};
+use bbb_scheduler::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, RunnerState, SPARE};
 use bbb_sync::lock;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::runner::Runner;
-use crate::run::idle_memory::{IdlePool, PoolUsage, Worth};
+use crate::run::idle_memory::{IdlePool, Need, PoolUsage, Worth};
 
 /// An idle runner ends after this long, as an idle Bazel server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
@@ -45,7 +45,7 @@ pub(crate) struct Pool<R = Runner> {
 /// Calls share a runner only if this is equal.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct RunnerKey {
-    /// See [`CallGrant::owner`].
+    /// See [`CallGrant::owner`]. That of a spare is followed by the key of its save.
     pub(super) owner: String,
     pub(super) image: Option<Digest>,
     pub(super) user: User,
@@ -194,7 +194,7 @@ impl<R> Pool<R> {
         entries.retain(|it| it.idle.as_ref().is_none_or(|(_, at)| at.elapsed() < IDLE_TIMEOUT));
         loop {
             let idle = entries.iter().filter_map(|entry| entry.worth(self.hold));
-            let free_count = idle.clone().filter(|worth| !worth.is_held).count();
+            let free_count = idle.clone().filter(|worth| worth.need != Need::Held).count();
             if free_count <= MAX_IDLE_RUNNERS && idle.count() <= MAX_RUNNERS {
                 return;
             }
@@ -219,7 +219,9 @@ impl<R: Send> IdlePool for Pool<R> {
     fn usage(&self) -> PoolUsage {
         let entries = lock(&self.entries);
         let bytes = |is_busy| {
+            // A spare that is being warmed displaces no other process.
             let counted = entries.iter().filter(|entry| entry.state.is_busy == is_busy);
+            let counted = counted.filter(|entry| !(is_busy && entry.is_spare()));
             counted.map(|entry| entry.state.memory_bytes).sum()
         };
         // To end a runner without processes would free nothing.
@@ -299,7 +301,13 @@ impl<R> Entry<R> {
 
     /// `None` while it is busy.
     fn worth(&self, hold: Duration) -> Option<Worth> {
-        Some(Worth { is_held: self.is_held(hold), idle_since: self.idle.as_ref()?.1 })
+        let unless_held = if self.is_spare() { Need::Spare } else { Need::Warm };
+        let need = if self.is_held(hold) { Need::Held } else { unless_held };
+        Some(Worth { need, idle_since: self.idle.as_ref()?.1 })
+    }
+
+    fn is_spare(&self) -> bool {
+        self.key.owner.starts_with(SPARE)
     }
 }
 

@@ -22,7 +22,7 @@ use bbb_sync::lock;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{runtime::Handle, time};
 
-use super::{call::Call, pool::Pool, sandbox::RunnerSandbox};
+use super::{call::Call, origin::Lineage, pool::Pool, ready::ReadySave, sandbox::RunnerSandbox};
 use crate::{
     error::{Error, blocking, blocking_io},
     folder::{cleanup::SharedFolder, parts::FolderPart, scratch::measure},
@@ -53,6 +53,7 @@ pub(crate) struct Runner {
     pub(super) space: Arc<RunnerSpace>,
     /// The folders that its processes had open when they were suspended.
     pub(super) open: Arc<OpenFolders>,
+    pub(super) lineage: Lineage,
     /// The directories of the tree in `files`.
     directories: HashSet<Digest>,
     /// When the last update began.
@@ -71,8 +72,12 @@ pub(super) struct RunnerSpace {
 }
 
 impl Runner {
-    /// Starts an empty runner for `call`. The pin protects it from eviction.
-    pub(super) async fn start(call: &Call) -> Result<(Self, ExternalPin), Error> {
+    /// Starts a runner for `call`, which is empty or has the files of `save`. The pin protects it
+    /// from eviction.
+    pub(super) async fn start(
+        call: &Call,
+        save: Option<ReadySave>,
+    ) -> Result<(Self, ExternalPin), Error> {
         const WHAT: &str = "start a runner";
         let Call { runners, prepared, .. } = call;
         let folder = make_folder(&runners.cleaner, prepared.image.is_some()).await?;
@@ -80,19 +85,27 @@ impl Runner {
         symlink(FolderPart::Root.name(), folder.path().join(HOME.trim_start_matches('/')))
             .map_err(|error| Error::fault(WHAT, error))?;
         let on_evict = evict(Arc::downgrade(&runners.pool), folder.path());
-        let entry =
-            runners.store.add(0, on_evict).await.map_err(|error| Error::fault(WHAT, error))?;
+        let bytes = save.as_ref().map_or(0, ReadySave::disk_bytes);
+        let entry = runners.store.add(bytes, on_evict).await;
+        let entry = entry.map_err(|error| Error::fault(WHAT, error))?;
         let pin = entry.pin().ok_or_else(|| Error::fault(WHAT, "the store is full"))?;
+        let mut files = RunnerFiles::new(Arc::clone(&folder), prepared.user);
+        let mut lineage = Lineage::of_cold_start();
+        if let Some(save) = save {
+            lineage = Lineage::of_save(&save.save);
+            files = save.copy_into(files, call.kept_paths(&[])).await?;
+        }
         let runner = Self {
             sandbox: RunnerSandbox::start(call, &folder).await?,
-            files: Arc::new(Mutex::new(RunnerFiles::new(Arc::clone(&folder), prepared.user))),
+            files: Arc::new(Mutex::new(files)),
             space: Arc::new(RunnerSpace {
                 folder,
                 entry,
-                counted_bytes: AtomicU64::new(0),
+                counted_bytes: AtomicU64::new(bytes),
                 has_changed: AtomicBool::new(false),
             }),
             open: Arc::default(),
+            lineage,
             directories: HashSet::new(),
             updated: SystemTime::UNIX_EPOCH,
             damage_check: prepared.damage_check.clone(),
@@ -219,7 +232,7 @@ fn list_changes(
 }
 
 /// How long it takes until the clock shows a later second than `time`; at most a second.
-fn rest_of_second(time: SystemTime) -> Duration {
+pub(super) fn rest_of_second(time: SystemTime) -> Duration {
     let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
     match since_epoch(time).zip(since_epoch(SystemTime::now())) {
         Some((then, now)) if then.as_secs() == now.as_secs() => {

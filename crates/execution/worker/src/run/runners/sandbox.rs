@@ -11,17 +11,16 @@ use std::{
 };
 
 use bbb_platform::run::{CLUSTER_PORT, HOME};
-use bbb_sandbox_api::{ExecRoot, LoopbackPort, OpenFolders, Request, Session, remove_tree};
+use bbb_sandbox_api::{
+    ExecRoot, LoopbackPort, Network, OpenFolders, Request, Session, remove_tree,
+};
 use futures::FutureExt as _;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, oneshot},
 };
 
-use super::{
-    caches::{BAZEL_SERVER, kept_paths},
-    call::Call,
-};
+use super::{caches::BAZEL_SERVER, call::Call};
 use crate::{
     error::{Error, blocking_io, within},
     folder::{cleanup::SharedFolder, parts::FolderPart},
@@ -38,6 +37,7 @@ pub(super) struct RunnerSandbox {
     pub(super) session: Box<dyn Session>,
     /// Listens on [`CLUSTER_PORT`] inside the sandbox.
     pub(super) listener: TcpListener,
+    network: Network,
     /// What the sandbox itself has added to the image.
     mount_points: BTreeSet<PathBuf>,
     all_exited: oneshot::Receiver<()>,
@@ -54,7 +54,7 @@ impl RunnerSandbox {
     /// Starts a sandbox in `folder`, with the image, the user and the network of `call`.
     pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
         const WHAT: &str = "start a runner";
-        let Call { runners, prepared, options, .. } = call;
+        let Call { runners, prepared, .. } = call;
         let (alive, all_exited) = oneshot::channel();
         let (sender, mut listeners) = mpsc::channel(1);
         let log = folder.part(FolderPart::Stderr);
@@ -84,9 +84,8 @@ impl RunnerSandbox {
         let listener =
             listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
         let listener = listener.map_err(|error| Error::fault(WHAT, error))?;
-        let kept = kept_paths(prepared.environment(), &options.kept_paths, &[]);
-        let mount_points = changes_of_image(folder, kept).await?;
-        Ok(Self { session, listener, mount_points, all_exited })
+        let mount_points = changes_of_image(folder, call.kept_paths(&[])).await?;
+        Ok(Self { session, listener, network: prepared.network, mount_points, all_exited })
     }
 
     /// Leaves only Bazel's servers running, and the image as it was apart from its caches. Also
@@ -102,7 +101,7 @@ impl RunnerSandbox {
         };
         let survivors = within("ending a job", SANDBOX_GRACE, ending).await?;
         let servers = &survivors.command_lines;
-        let kept = kept_paths(call.prepared.environment(), &call.options.kept_paths, servers);
+        let kept = call.kept_paths(servers);
         if !servers.is_empty()
             && !survivors.has_shared_memory
             && changes_of_image(folder, kept.clone()).await?.is_subset(&self.mount_points)
@@ -115,6 +114,11 @@ impl RunnerSandbox {
             blocking_io("reset the image of a runner", move || reset_image(&folder, &kept)).await?;
         }
         Ok((Self::start(call, folder).await?, kept))
+    }
+
+    /// Whether `call` may have this sandbox of a spare.
+    pub(super) fn suits(&self, call: &Call) -> bool {
+        self.network == call.prepared.network
     }
 
     /// Kills all processes, and waits for their end.

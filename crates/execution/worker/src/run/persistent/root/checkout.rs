@@ -19,6 +19,7 @@ use super::{
     git::{GitFiles, GitUpdate},
     inputs::InputSync,
     leftovers::{Keep, KeptPaths, Sweep},
+    saved::SavedTimes,
 };
 use crate::{
     folder::{cleanup::SharedFolder, parts::FolderPart},
@@ -29,8 +30,10 @@ use crate::{
 pub(in crate::run) type ReadBlob<'a> = dyn Fn(Digest, &mut dyn Write) -> io::Result<()> + 'a;
 
 pub(in crate::run) struct RunnerFiles {
-    root: PersistentRoot,
+    pub(super) root: PersistentRoot,
     git: GitFiles,
+    /// Those of the save that the files come from, until the first checkout.
+    pub(super) saved_times: SavedTimes,
     /// The owner of the files, as the commands see it.
     user: User,
 }
@@ -48,7 +51,8 @@ pub(in crate::run) enum EarlierChanges {
 impl RunnerFiles {
     /// The empty exec root in `folder`.
     pub(in crate::run) fn new(folder: SharedFolder, user: User) -> Self {
-        Self { root: PersistentRoot::new(folder, None), git: GitFiles::default(), user }
+        let root = PersistentRoot::new(folder, None);
+        Self { root, git: GitFiles::default(), saved_times: SavedTimes::default(), user }
     }
 
     /// Makes the sent files those of `tree`. The files that this writes get the current time.
@@ -68,6 +72,7 @@ impl RunnerFiles {
         let fill = |_: &Path, node: &FileNode, file: &mut File| read_blob(node.digest, file);
         let mut sync = InputSync::new(tree, &[], &fill, open, SystemTime::now());
         sync.keeps_edits = keeps_edits;
+        sync.saved_times = std::mem::take(&mut self.saved_times);
         let synced = sync.run_in_order(&root, &mut self.root.placed)?;
         self.git.update(&GitUpdate {
             root: &root,

@@ -20,7 +20,7 @@ use bbb_staging::DIRECTORY_MODE;
 use bbb_store::Subtree;
 use rustix::fs::{AtFlags, FileType, OFlags, RawMode, Stat};
 
-use super::{deeper, open_at, open_folder, remove, remove_if_unused};
+use super::{deeper, open_at, open_folder, remove, remove_if_unused, saved::SavedTimes};
 
 /// Writes the content of the input at a path into an empty file.
 pub(super) type Fill<'a> = dyn Fn(&Path, &FileNode, &mut File) -> io::Result<()> + 'a;
@@ -43,13 +43,13 @@ pub(super) struct PlacedFolder {
     /// That of its inputs. `None` if the last update had none for it.
     pub(super) digest: Option<Digest>,
     /// False if the tool has created the folder, which then stays when no action needs it.
-    is_created_by_node: bool,
+    pub(super) is_created_by_node: bool,
 }
 
 pub(super) struct PlacedFile {
-    digest: Digest,
-    mode: u32,
-    modified: SystemTime,
+    pub(super) digest: Digest,
+    pub(super) mode: u32,
+    pub(super) modified: SystemTime,
     /// The time that the input declares.
     declared: Option<SystemTime>,
     /// The metadata after the node wrote the file.
@@ -85,6 +85,8 @@ pub(super) struct InputSync<'a> {
     allows_declared_times: bool,
     /// Whether an input that is the same as before stays as the tool has left it.
     pub(super) keeps_edits: bool,
+    /// The times that new files get instead of `modified`, if a save has had the same file.
+    pub(super) saved_times: SavedTimes,
     changes: Changes,
     restored: Vec<PathBuf>,
 }
@@ -110,6 +112,7 @@ impl<'a> InputSync<'a> {
             modified,
             allows_declared_times: false,
             keeps_edits: false,
+            saved_times: SavedTimes::default(),
             changes: Changes::default(),
             restored: Vec::new(),
         }
@@ -243,7 +246,8 @@ impl<'a> InputSync<'a> {
     ) -> io::Result<PlacedFile> {
         let (digest, declared) = (node.digest, node.properties.mtime);
         let mode = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
-        let mut modified = self.modified;
+        let saved_time = self.saved_times.get((folder_path, name), digest, mode);
+        let mut modified = saved_time.unwrap_or(self.modified);
         let mut in_place = None;
         if let Some(earlier) = earlier {
             let found = FileStamp::at(at, name);

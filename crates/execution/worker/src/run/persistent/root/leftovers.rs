@@ -65,6 +65,17 @@ pub(in crate::run) struct Sweep<'a> {
     pub(in crate::run) keeps_tagged: bool,
 }
 
+/// What becomes of a folder that is not kept whole.
+pub(super) enum Fate {
+    /// It stays, apart from the environments and the programs in it.
+    Cache,
+    /// It is a part of the sent tree, and may hold caches.
+    Sent,
+    /// It stays only if it holds caches.
+    Searched,
+    Removed,
+}
+
 impl KeptPaths {
     pub(in crate::run) fn add(&mut self, path: &Path, keep: Keep) {
         let mut names = Vec::new();
@@ -78,6 +89,15 @@ impl KeptPaths {
         names.truncate(super::MAX_DEPTH);
         let node = names.into_iter().fold(self, |node, name| node.below.entry(name).or_default());
         node.keep = node.keep.max(Some(keep));
+    }
+
+    /// Those at or below an entry of this folder.
+    pub(super) fn at(&self, name: &CStr) -> Option<&Self> {
+        self.below.get(name)
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.keep == Some(Keep::Whole)
     }
 
     /// Those below a top-level folder.
@@ -94,7 +114,7 @@ impl Sweep<'_> {
         placed: Option<&mut PlacedFolder>,
         kept: Option<&KeptPaths>,
     ) -> io::Result<()> {
-        if kept.is_some_and(|kept| kept.keep == Some(Keep::Whole)) {
+        if kept.is_some_and(KeptPaths::is_whole) {
             return Ok(());
         }
         self.folder(top, placed, kept, 0)
@@ -116,9 +136,8 @@ impl Sweep<'_> {
         reset_mode(at)?;
         for name in names(at)? {
             let name = name?;
-            let kept = kept.and_then(|kept| kept.below.get(&name));
-            let keep = kept.and_then(|kept| kept.keep);
-            if keep == Some(Keep::Whole)
+            let kept = kept.and_then(|kept| kept.at(&name));
+            if kept.is_some_and(KeptPaths::is_whole)
                 || placed.as_ref().is_some_and(|it| it.files.contains_key(&name))
             {
                 continue;
@@ -128,31 +147,51 @@ impl Sweep<'_> {
                 continue;
             };
             let inner = placed.as_mut().and_then(|placed| placed.folders.get_mut(&name));
-            if keep.is_some() {
-                self.clean_cache(&folder, kept, ENVIRONMENT_DEPTH)?;
-            } else if inner.as_ref().is_some_and(|inner| inner.digest.is_some()) {
-                self.folder(&folder, inner, kept, deeper(depth)?)?;
-            } else if kept.is_none() && (inner.is_some() || is_environment(&folder, &name)) {
-                // Not even a tagged folder stays in one that is no longer sent. Python would
-                // import that as a package.
-                remove(at, &name, self.open, depth)?;
-            } else if self.keeps_tagged
-                && FileStamp::at(&folder, CACHE_TAG).is_some()
-                && !is_environment(&folder, &name)
-            {
-                self.clean_cache(&folder, kept, ENVIRONMENT_DEPTH)?;
-            } else {
-                self.folder(&folder, None, kept, deeper(depth)?)?;
-                remove_if_unused(at, &name, &folder, self.open)?;
+            match self.fate((&folder, &name), inner.as_deref(), kept) {
+                Fate::Cache => self.clean_cache(&folder, kept)?,
+                Fate::Sent => self.folder(&folder, inner, kept, deeper(depth)?)?,
+                Fate::Removed => remove(at, &name, self.open, depth)?,
+                Fate::Searched => {
+                    self.folder(&folder, None, kept, deeper(depth)?)?;
+                    remove_if_unused(at, &name, &folder, self.open)?;
+                }
             }
         }
         placed.into_iter().for_each(|it| it.folders.retain(|_, inner| inner.digest.is_some()));
         Ok(())
     }
 
+    pub(super) fn fate(
+        &self,
+        (folder, name): (&File, &CStr),
+        placed: Option<&PlacedFolder>,
+        kept: Option<&KeptPaths>,
+    ) -> Fate {
+        if kept.is_some_and(|kept| kept.keep.is_some()) {
+            Fate::Cache
+        } else if placed.is_some_and(|placed| placed.digest.is_some()) {
+            Fate::Sent
+        } else if kept.is_none() && (placed.is_some() || is_environment(folder, name)) {
+            // Not even a tagged folder stays in one that is no longer sent. Python would import
+            // that as a package.
+            Fate::Removed
+        } else if self.keeps_tagged
+            && FileStamp::at(folder, CACHE_TAG).is_some()
+            && !is_environment(folder, name)
+        {
+            Fate::Cache
+        } else {
+            Fate::Searched
+        }
+    }
+
     /// Removes the environments in a cache, and the products of Cargo. A job that no longer builds
     /// a program must not find it.
-    fn clean_cache(&self, at: &File, kept: Option<&KeptPaths>, levels: usize) -> io::Result<()> {
+    pub(super) fn clean_cache(&self, at: &File, kept: Option<&KeptPaths>) -> io::Result<()> {
+        self.clean_levels(at, kept, ENVIRONMENT_DEPTH)
+    }
+
+    fn clean_levels(&self, at: &File, kept: Option<&KeptPaths>, levels: usize) -> io::Result<()> {
         if FileStamp::at(at, CARGO_TARGET_MARK).is_some() {
             remove(at, CARGO_ARCHIVES, self.open, 0)?;
         }
@@ -164,7 +203,7 @@ impl Sweep<'_> {
             if !has_programs
                 && !matches!(entry.file_type(), FileType::Directory | FileType::Unknown)
                 || matches!(name.to_bytes(), b"." | b"..")
-                || kept.is_some_and(|kept| kept.keep == Some(Keep::Whole))
+                || kept.is_some_and(KeptPaths::is_whole)
             {
                 continue;
             }
@@ -177,7 +216,7 @@ impl Sweep<'_> {
             if has_environment_mark(&folder) {
                 remove(at, name, self.open, 0)?;
             } else if levels > 1 {
-                self.clean_cache(&folder, kept, levels - 1)?;
+                self.clean_levels(&folder, kept, levels - 1)?;
             }
         }
         Ok(())

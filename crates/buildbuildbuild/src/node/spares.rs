@@ -1,0 +1,178 @@
+//! Keeps a spare runner of each recent shared save on each idle worker.
+//!
+//! The accepting node adds a call that has saved to a list in the bucket or in `--cache_dir`. The
+//! leader reads that list, and sends the workers one call for each spare that they lack. The list is
+//! only a hint, because a worker checks that the latest save is of that call.
+
+mod list;
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use bbb_grpc::execution::{Reruns, SavingCall};
+use bbb_lifecycle::TaskGroup;
+use bbb_platform::{Routing, names::WORKER, offered_or_obeyed, routing};
+use bbb_scheduler::{Absence, Platform, SPARE, Snapshot, Stage, Watch, WorkerState};
+use object_store::ObjectStore;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
+
+pub(super) use self::list::FOLDER;
+use self::list::SaveList;
+use super::scheduler_handle::SchedulerHandle;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// The wait after an attempt that has left no spare. It doubles with each further one.
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_hours(1);
+
+/// The leader's part.
+struct SpareKeeper {
+    scheduler: SchedulerHandle,
+    reruns: Reruns,
+    list: SaveList,
+    /// By the name of the worker, and the key of the spare.
+    attempts: HashMap<(String, u64), Attempt>,
+}
+
+/// The latest attempt to give one worker one spare.
+struct Attempt {
+    /// Set until its call has ended.
+    call: Option<Watch>,
+    started: Instant,
+    backoff: Duration,
+    /// Whether the warm command has failed, which it would do again.
+    has_failed: bool,
+    /// Tells the attachments of a worker apart.
+    uptime: Option<Duration>,
+    /// See [`latest_call_ms`].
+    called_ms: u64,
+}
+
+/// Starts this node's tasks. Returns where the calls that have saved are to be sent.
+pub(super) fn start(
+    store: Arc<dyn ObjectStore>,
+    scheduler: SchedulerHandle,
+    reruns: Reruns,
+    tasks: &TaskGroup,
+) -> mpsc::Sender<SavingCall> {
+    let saving_calls = list::spawn_writer(Arc::clone(&store), tasks);
+    let list = SaveList::new(store);
+    let keeper = SpareKeeper { scheduler, reruns, list, attempts: HashMap::new() };
+    tasks.spawn_until_stop("spares", keeper.run());
+    saving_calls
+}
+
+impl SpareKeeper {
+    async fn run(mut self) {
+        loop {
+            sleep(LOOK_EVERY).await;
+            let Some(snapshot) = self.scheduler.snapshot_if_leader().await else {
+                self.attempts.clear();
+                self.list.mark_outdated();
+                continue;
+            };
+            self.follow_calls(&snapshot).await;
+            let saves = self.list.latest(&snapshot).await;
+            self.attempts.retain(|(worker, key), attempt| {
+                snapshot.workers.iter().any(|it| it.offer.name == *worker)
+                    && (attempt.call.is_some() || saves.iter().any(|it| it.spare_key() == *key))
+            });
+            let is_idle = |it: &&WorkerState| it.busy == 0 && it.calls == 0 && takes_work(it);
+            for worker in snapshot.workers.iter().filter(is_idle) {
+                if let Some(save) = saves.iter().find(|save| self.is_due(worker, save)) {
+                    self.prepare(worker, save).await;
+                }
+            }
+        }
+    }
+
+    /// Notes the calls that have ended, and cancels those that are in the way.
+    async fn follow_calls(&mut self, snapshot: &Snapshot) {
+        let others_wait = snapshot.counts().queued_calls > 0;
+        for ((name, _), attempt) in &mut self.attempts {
+            let Some(state) = attempt.call.as_mut().map(Watch::current) else { continue };
+            let worker = snapshot.workers.iter().find(|it| it.offer.name == *name);
+            let is_needed = |it: &WorkerState| {
+                it.busy >= it.offer.slots || others_wait && it.calls >= it.offer.max_calls()
+            };
+            if state.stage.is_completed() {
+                attempt.has_failed = SavingCall::exit_code(&state.stage).is_some_and(|it| it != 0);
+                attempt.call = None;
+            } else if matches!(state.stage, Stage::Queued { .. })
+                || worker.is_none_or(|it| is_needed(it) || !takes_work(it))
+            {
+                // Only a scheduler that has stopped refuses.
+                let _ = self.scheduler.dispatch().cancel(state.id).await;
+            }
+        }
+    }
+
+    /// A job that has taken a spare, or a restart of the worker, ends the backoff. A spare that
+    /// has ended for lack of memory or disk space comes back ever more rarely.
+    fn is_due(&self, worker: &WorkerState, save: &SavingCall) -> bool {
+        let key = save.spare_key();
+        let attempt = self.attempts.get(&(worker.offer.name.clone(), key));
+        !worker.runners.iter().any(|runner| runner.key == key)
+            && attempt.is_none_or(|attempt| {
+                let backoff = if attempt.has_failed { MAX_BACKOFF } else { attempt.backoff };
+                attempt.call.is_none()
+                    && (attempt.is_outdated(worker) || attempt.started.elapsed() >= backoff)
+            })
+    }
+
+    async fn prepare(&mut self, worker: &WorkerState, save: &SavingCall) {
+        let name = (worker.offer.name.clone(), save.spare_key());
+        let earlier = self.attempts.remove(&name).filter(|it| !it.is_outdated(worker));
+        let mut attempt = Attempt {
+            call: None,
+            started: Instant::now(),
+            backoff: earlier.map_or(FIRST_BACKOFF, |it| (2 * it.backoff).min(MAX_BACKOFF)),
+            has_failed: false,
+            uptime: worker.offer.uptime,
+            called_ms: latest_call_ms(worker),
+        };
+        let submission = self.reruns.spare(save).await;
+        if let Some(mut submission) = submission.filter(|it| fits(worker, &it.requirement)) {
+            submission.requirement = submission.requirement.with([(WORKER, &*name.0)]);
+            attempt.call = self.scheduler.dispatch().submit(submission).await.ok();
+            attempt.call.iter_mut().for_each(|call| call.on_drop(Absence::Left));
+        }
+        self.attempts.insert(name, attempt);
+    }
+}
+
+impl Attempt {
+    fn is_outdated(&self, worker: &WorkerState) -> bool {
+        self.uptime != worker.offer.uptime
+            || !self.has_failed && self.called_ms < latest_call_ms(worker)
+    }
+}
+
+const fn takes_work(worker: &WorkerState) -> bool {
+    !worker.draining && worker.quarantine_reason.is_none()
+}
+
+/// When the latest call of a job began on this worker, in Unix milliseconds.
+fn latest_call_ms(worker: &WorkerState) -> u64 {
+    let of_jobs = worker.runners.iter().filter(|runner| runner.identity != SPARE);
+    of_jobs.map(|runner| runner.called_ms).max().unwrap_or(0)
+}
+
+/// Whether the worker could get a call with this requirement without being named in it.
+fn fits(WorkerState { offer, .. }: &WorkerState, requirement: &Platform) -> bool {
+    let is_met = |(name, value)| {
+        offer.satisfies((name, value))
+            || match routing(name, value) {
+                Routing::Required => false,
+                Routing::IfOffered | Routing::Never => true,
+                Routing::IfOfferedElseObeyed => {
+                    let (name, value) = offered_or_obeyed(name, value);
+                    offer.satisfies((&name, &value))
+                }
+            }
+    };
+    offer.platform.refusal_reason(requirement).is_none() && requirement.iter().all(is_met)
+}

@@ -1,0 +1,144 @@
+//! Prepares a *spare*: a runner that has the caches of the latest shared save, has run its warm
+//! command, and waits for one job of any caller who may read that save.
+//!
+//! The cluster asks for it with the action of the call that has made the save. A spare has no
+//! secret and no network, and its token only reads.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    time::SystemTime,
+};
+
+use bbb_platform::run::{CLUSTER_PORT, HOME};
+use bbb_reapi::status::Code;
+use bbb_sandbox_api::{Exit, Status};
+use bbb_scheduler::{Progress, SPARE};
+
+use super::{
+    call::{BusyRunner, Call, EndedCall, ResultSender},
+    command::{CommandEnd, NoEnd},
+    pool::BusyEntry,
+    runner::Runner,
+    saves::Save,
+};
+use crate::{
+    error::{Error, blocking_io},
+    folder::parts::FolderPart,
+    run::{FinishedCommand, killed},
+};
+
+/// The flags by which the runner's Bazel would need more than the permission `read`.
+const WRITING_FLAGS: [&str; 2] = ["--remote_executor=", "--bes_backend="];
+
+/// How much of a failed warm command's stderr is searched for its error.
+const MAX_READ_BYTES: u64 = 64 << 10;
+
+/// How much of that error a caller sees.
+const MAX_LINE_BYTES: usize = 200;
+
+impl Call {
+    pub(super) async fn prepare_spare(
+        mut self,
+        sender: &mut ResultSender,
+    ) -> Result<EndedCall, Error> {
+        let refused = |why: String| Error::Refused(Code::FailedPrecondition, why);
+        let save = self.save_to_start_from().await.map_err(refused)?;
+        let save = save.filter(|save| save.description.action == self.action_mark());
+        let save =
+            save.ok_or_else(|| refused("the latest save is not that of this action".into()))?;
+        if !self.has_space_for_spare(&save) {
+            return Err(refused("the spares would take too much of --cache_size".into()));
+        }
+        // No job holds a spare, and it replaces the spare of an earlier save.
+        (self.options.job, self.options.is_fresh) = (String::new(), true);
+        self.options.kept_paths.clone_from(&save.description.kept_paths);
+        self.options.stdin_log = None;
+        let mut wanted = self.wanted();
+        wanted.key.owner = format!("{SPARE} {}", save.key);
+        let (mut entry, _nothing) = self.runners.pool.take(wanted);
+        let mut busy = self.copy_of_save(&save).await.map_err(refused)?;
+        tokio::select! {
+            biased;
+            () = sender.closed() => return Err(refused("the call was cancelled".into())),
+            () = self.report.wait_for_slot() => self.report.progress(Progress::Running),
+        }
+        let mut exit = Exit { status: Status::Exited(0), ..killed(SystemTime::now()) };
+        if self.options.warm_command.is_some() {
+            exit = self.warm((&mut entry, &mut busy), sender).await?;
+        }
+        if exit.has_passed() && !sender.is_closed() {
+            busy.runner.lineage.spare_of = Some(save);
+            self.release(entry, busy).await;
+        } else if !sender.is_closed() {
+            self.runners.ready.note_warm_failure(&save, self.warm_failure(&exit));
+        }
+        let finished = FinishedCommand::new(self.prepared, HOME.into(), exit);
+        Ok(EndedCall { finished, live_logs: None })
+    }
+
+    /// Takes the spare of `save` out of the pool, if it suits this call.
+    pub(super) fn take_spare(&self, save: &Save) -> Option<Runner> {
+        self.runners.pool.remove_idle(|runner| {
+            runner.lineage.spare_of.as_ref().is_some_and(|it| it.is_same_as(save))
+                && runner.sandbox.suits(self)
+        })
+    }
+
+    /// All spares together have no more than the largest save may have.
+    fn has_space_for_spare(&self, save: &Save) -> bool {
+        let others = self.runners.pool.of_idle(|runner| {
+            let other = runner.lineage.spare_of.as_ref().filter(|it| it.key != save.key)?;
+            Some(other.stored.content_bytes)
+        });
+        let bytes = others.into_iter().fold(save.stored.content_bytes, u64::saturating_add);
+        bytes <= self.runners.save_limits().bytes
+    }
+
+    async fn warm(
+        &self,
+        (entry, busy): (&mut BusyEntry, &mut BusyRunner),
+        sender: &mut ResultSender,
+    ) -> Result<Exit, Error> {
+        let bazelrc = busy.runner.space.folder.part(FolderPart::Root).join(".bazelrc");
+        // No process has run yet, so the path cannot change. The job's checkout restores the file.
+        let editing = move || {
+            if !bazelrc.symlink_metadata().is_ok_and(|it| it.is_file()) {
+                return io::Result::Ok(());
+            }
+            let text = only_reading(&fs::read_to_string(&bazelrc)?);
+            fs::remove_file(&bazelrc).and_then(|()| fs::write(bazelrc, text))
+        };
+        blocking_io("edit the .bazelrc of a spare", editing).await?;
+        let ended = self.run_command((entry, busy), sender).await;
+        let CommandEnd { exit, own_failure, loss } = ended.map_err(|it| {
+            let (NoEnd::Failed(error) | NoEnd::NotStarted(error)) = it;
+            Error::Refused(Code::FailedPrecondition, error.cause())
+        })?;
+        Ok(if own_failure.or(loss).is_some() { killed(exit.started) } else { exit })
+    }
+
+    /// Why the warm command has failed.
+    fn warm_failure(&self, exit: &Exit) -> String {
+        let mut start = Vec::new();
+        let stderr = File::open(self.prepared.stderr());
+        let _unreadable = stderr.and_then(|it| it.take(MAX_READ_BYTES).read_to_end(&mut start));
+        let stderr = String::from_utf8_lossy(&start);
+        let is_error = |line: &&str| line.to_ascii_lowercase().starts_with("error");
+        let line = stderr.lines().find(is_error).or(stderr.lines().next_back()).unwrap_or_default();
+        let line = &line[..line.floor_char_boundary(MAX_LINE_BYTES)];
+        let end = if exit.timed_out {
+            "timeout".into()
+        } else {
+            format!("exit code {}", exit.status.code())
+        };
+        format!("{end}; {line}")
+    }
+}
+
+/// The runner's `.bazelrc` without remote execution and build events.
+fn only_reading(bazelrc: &str) -> String {
+    WRITING_FLAGS.iter().fold(bazelrc.to_owned(), |text, flag| {
+        text.replace(&format!("{flag}grpc://127.0.0.1:{CLUSTER_PORT}"), flag)
+    })
+}

@@ -1,0 +1,3 @@
+
+
+_SA‹urþ¯¥v¦R.œcheckoutcheckout/lib
