@@ -3,6 +3,7 @@
 //! Components know each other only by their traits. This module picks the implementations and the
 //! owner of each task, in the order `data`, `components`, `worker`, port; `shutdown.rs` stops them.
 
+mod addresses;
 mod assets;
 pub(crate) mod bucket_folder;
 pub(crate) mod build_events;

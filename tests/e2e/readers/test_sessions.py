@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from lab.init_files import prepare_rollback
 from lab.loopback import HOST
 from lab.settings import BINARY, CLIENTS
 from lab.tasks import wait_for
@@ -94,6 +95,7 @@ def test_the_invitation_of_the_page_holds_the_ca(work: Path) -> None:
 def test_cookies_and_links_of_the_last_release(work: Path) -> None:
     with running_site(work / "faulty/mixed") as site:
         new, old = site.nodes
+        prepare_rollback(site.folder / "init")
         old.binary = Path(os.environ["BBB_OLD_BINARY"])
         site.restart(old)
         workspace = Workspace(work / "mixed-workspace", site)

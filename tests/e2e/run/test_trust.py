@@ -55,7 +55,7 @@ async def test_the_network_needs_its_right(cluster: Cluster, policy: Path, work:
     checkout = Checkout(work / "checkout", node.url)
     fetch = ["curl", "--silent", "--max-time", "60", f"http://198.19.255.2:{node.port}/healthz"]
     checkout.environment["BBB_TOKEN"] = "bbb_dev"
-    assert "without the network: you lack the permission `network`" in (await checkout.run(*fetch, code=7)).stderr
+    assert "without the network: the call has neither the permission" in (await checkout.run(*fetch, code=7)).stderr
     checkout.environment["BBB_TOKEN"] = "bbb_ci"
     await checkout.run(*fetch)
 

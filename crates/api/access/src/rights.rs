@@ -30,8 +30,10 @@ impl Rights {
     pub const CONTAINERS: Self = Self(1 << 8);
     /// Run commands in runners, with the subcommand `run`.
     pub const RUN: Self = Self(1 << 10);
+    /// Reach public addresses from a runner. Actions gain nothing by it.
+    pub const INTERNET: Self = Self(1 << 11);
     /// Every right of a client.
-    pub const ALL: Self = Self(0x1ff).with(Self::RUN);
+    pub const ALL: Self = Self(0x1ff).with(Self::RUN).with(Self::INTERNET);
     /// Attach as an external worker. Only a rule of the policy file grants it.
     pub const WORK: Self = Self(1 << 9);
 
@@ -47,11 +49,12 @@ impl Rights {
         .with(Self::NETWORK)
         .with(Self::CONTAINERS);
     /// Each right with its name in the policy file.
-    pub const NAMED: [(&str, Self); 11] = [
+    pub const NAMED: [(&str, Self); 12] = [
         ("read", Self::READ),
         ("execute", Self::EXECUTE),
         ("upload", Self::UPLOAD),
         ("network", Self::NETWORK),
+        ("internet", Self::INTERNET),
         ("containers", Self::CONTAINERS),
         ("run", Self::RUN),
         ("events", Self::EVENTS),

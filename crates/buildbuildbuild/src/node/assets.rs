@@ -19,7 +19,7 @@ use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
 use rustix::io::Errno;
 use tokio::sync::watch;
 
-use crate::flags::FetchFlags;
+use crate::{flags::FetchFlags, node::addresses::of_members};
 
 /// Creates the client for downloads of assets and images.
 pub(crate) fn origins(
@@ -27,11 +27,8 @@ pub(crate) fn origins(
     view: Option<watch::Receiver<Arc<ClusterView>>>,
 ) -> OriginClient {
     let is_own: IsOwn = Arc::new(move |address| {
-        let is_member = view.as_ref().is_some_and(|view| {
-            let view = view.borrow();
-            let mut members = view.members().iter();
-            members.any(|member| [member.id.port.ip(), member.id.gossip.ip()].contains(&address))
-        });
+        let is_member =
+            view.as_ref().is_some_and(|view| of_members(&view.borrow()).any(|it| it == address));
         is_member || is_local_address(address)
     });
     let policy = FetchPolicy::new(flags.allow.clone(), flags.only.clone(), is_own);

@@ -36,7 +36,7 @@ use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
     flags::{ClusterFlags, Settings},
-    node::assets::AssetForwarder,
+    node::{addresses, assets::AssetForwarder},
     operator::ClusterInfo,
 };
 
@@ -94,6 +94,7 @@ impl AdvertisedProperties {
             alerts: Arc::clone(&self.alerts.borrow()),
             is_leaving: is_stopping || unfit.is_some(),
             unfit,
+            public_addresses: addresses::of_host().unwrap_or_default(),
             ..self.fixed.clone()
         }
     }

@@ -5,7 +5,7 @@
 
 mod masking;
 
-use std::sync::Arc;
+use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
 
 use axum::{
     body::{Body as WholeBody, to_bytes},
@@ -44,6 +44,7 @@ use tonic::{
 use tower::ServiceExt as _;
 
 use self::masking::EventMasker;
+use super::addresses;
 
 /// The buffer of a connection within the process, in each direction.
 const LOCAL_BUFFER_BYTES: usize = 256 << 10;
@@ -55,6 +56,9 @@ const BUILD_EVENT_SERVICE: &str = "/google.devtools.build.v1.PublishBuildEvent/"
 
 /// Such an event has a few hundred bytes.
 const MAX_LIFECYCLE_EVENT_BYTES: usize = 1 << 20;
+
+/// Enough for 20,000 addresses.
+const MAX_ADDRESSES_BYTES: usize = 1 << 20;
 
 /// The flag and the length before a gRPC message.
 const GRPC_PREFIX_BYTES: usize = 5;
@@ -106,6 +110,15 @@ impl RunnerProxy {
         let endpoint = Endpoint::from_static("http://localhost");
         let connect = move || Ok(endpoint.connect_with_connector_lazy(dial.clone()));
         Ok((Self::new(connect, tasks)?, connections))
+    }
+
+    async fn addresses_of_members(&self, token: &str) -> anyhow::Result<Vec<IpAddr>> {
+        let mut request = Request::get(addresses::PATH).body(Body::empty())?;
+        request.headers_mut().extend(bearer(token).map(|value| (AUTHORIZATION, value)));
+        let response = self.own_channel.clone().oneshot(request).await?;
+        anyhow::ensure!(response.status().is_success(), "its node answers {}", response.status());
+        let body = to_bytes(WholeBody::new(response.into_body()), MAX_ADDRESSES_BYTES).await?;
+        Ok(serde_json::from_slice(&body)?)
     }
 }
 
@@ -182,6 +195,14 @@ impl ClusterProxy for RunnerProxy {
         let Ok(request) = request.body(Body::empty()) else { return false };
         let response = self.own_channel.clone().oneshot(request).await;
         response.is_ok_and(|response| response.status() == StatusCode::UNAUTHORIZED)
+    }
+
+    async fn closed_ranges(&self, token: &str) -> Result<Vec<RangeInclusive<IpAddr>>, String> {
+        let members = self.addresses_of_members(token).await;
+        let members = members.map_err(|why| {
+            format!("the worker cannot get the addresses of the members: {why:#}")
+        })?;
+        Ok(bbb_assets::closed_ranges(members.into_iter().chain(addresses::of_host()?)))
     }
 }
 

@@ -35,9 +35,9 @@ use crate::{
     flags::{RequiredHeader, Settings, WebUiMode},
     health::{NodeHealth, WatchedBucket},
     node::{
-        build_events::BuildEvents, insight::Insight, live_logs::NodeLogs, membership::Membership,
-        memory::MemorySplit, scheduler_handle::SchedulerHandle, shutdown::RunningCalls,
-        task_groups::TaskGroups,
+        addresses, build_events::BuildEvents, insight::Insight, live_logs::NodeLogs,
+        membership::Membership, memory::MemorySplit, scheduler_handle::SchedulerHandle,
+        shutdown::RunningCalls, task_groups::TaskGroups,
     },
     operator::{
         NodeState, confirmation::Propagation, distrust, forget, identities, images::NodeImages,
@@ -292,6 +292,7 @@ impl ServiceDependencies<'_> {
         state
             .routes()
             .merge(self.health.routes())
+            .merge(addresses::routes(self.cluster.map(|(membership, _)| membership.view())))
             .merge(self.images.routes(gate.clone(), Arc::clone(self.distrust)))
             .merge(identities::routes(gate.clone(), settings, self.scheduler.clone()))
             .merge(distrust::cutoff_routes(

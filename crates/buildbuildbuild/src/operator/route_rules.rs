@@ -15,6 +15,7 @@ pub(crate) static RULES: &[RouteRule] = &[
     (Method::GET, "/access/client", Everywhere(Rights::NONE)),
     (Method::GET, "/access/login", Everywhere(Rights::NONE)),
     (Method::DELETE, "/access/login", Everywhere(Rights::NONE)),
+    (Method::GET, "/cluster/addresses", InRequestInstance(Rights::INTERNET)),
     (Method::GET, "/metrics", Everywhere(Rights::METRICS)),
     (Method::GET, "/api/v1/scale", Everywhere(Rights::METRICS)),
     // These show users, targets and hosts, so they need the same right as the web UI.

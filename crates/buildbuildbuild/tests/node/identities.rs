@@ -190,6 +190,7 @@ async fn each_route_opens_for_its_right_and_for_no_other() {
     let mut node = policy.node().await;
     let routes = [
         ("metrics", "GET /metrics, GET /api/v1/scale"),
+        ("internet", "GET /cluster/addresses"),
         ("execute", "PUT /images/pin, PUT /images/pull"),
         ("pages", "GET /cluster, GET /status, GET /status.json, GET /distrust, GET /why"),
         (

@@ -66,7 +66,7 @@ async fn two_machines_with_the_written_files_form_a_closed_cluster() {
     let (_, rights) = run(folder.path(), &["whoami", "--server", nodes[1].address(), &header]);
     assert!(
         rights.contains("token:dev/shared")
-            && rights.ends_with(": read, execute, run, events, pages.\n"),
+            && rights.ends_with(": read, execute, internet, run, events, pages.\n"),
         "{rights}"
     );
 

@@ -1,7 +1,12 @@
 //! The identity of a cluster member, which gossip carries, and its properties, which nodes exchange
 //! in introductions (the handshake between nodes).
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +53,8 @@ pub struct MemberProperties {
     /// Whether the node's machine may be taken away at any time. It then owns digests only if no
     /// other member of its zone does.
     pub is_preemptible: bool,
+    /// The public addresses of its machine's interfaces.
+    pub public_addresses: Vec<IpAddr>,
     /// Usage and health figures, which may be a few seconds old.
     pub load: MemberLoad,
     /// Its roster's number, its findings about machines, and the messages to the webhook.

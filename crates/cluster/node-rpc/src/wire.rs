@@ -41,6 +41,7 @@ impl From<MemberProperties> for proto::Properties {
             unfit: properties.unfit,
             zone: properties.zone,
             is_preemptible: properties.is_preemptible,
+            public_addresses: properties.public_addresses.iter().map(ToString::to_string).collect(),
             knows_distinct_times: true,
             alerts: Some(Arc::unwrap_or_clone(properties.alerts).into()),
             load: Some(proto::Load {
@@ -71,6 +72,11 @@ impl From<proto::Properties> for MemberProperties {
             unfit: message.unfit,
             zone: message.zone,
             is_preemptible: message.is_preemptible,
+            public_addresses: message
+                .public_addresses
+                .iter()
+                .filter_map(|it| it.parse().ok())
+                .collect(),
             alerts: Arc::new(message.alerts.unwrap_or_default().into()),
             load: MemberLoad {
                 running: load.running,

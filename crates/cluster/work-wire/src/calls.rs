@@ -16,11 +16,12 @@ const TOKEN_SECRET: &str = "bbb:token";
 /// Adds the grant of a call to `message`.
 pub(crate) fn put_kind(kind: &SubmissionKind, message: &mut proto::Submission) {
     let Some(grant) = kind.grant() else { return };
-    let CallGrant { owner, runner_key, job_key, checkout, token } = CallGrant::clone(grant);
+    let CallGrant { owner, runner_key, job_key, checkout, token, has_internet } =
+        CallGrant::clone(grant);
     let secret = |name: &str, value| proto::Secret { name: name.to_owned(), value };
     message.secrets.extend([secret(OWNER_SECRET, owner), secret(TOKEN_SECRET, token)]);
     message.inputs = vec![proto::InputPart { key: runner_key, bytes: 0 }];
-    message.call = Some(proto::Call { job_key, checkout });
+    message.call = Some(proto::Call { job_key, checkout, has_internet });
 }
 
 /// Removes the grant of a call from `message`. A submission without one is an action.
@@ -33,8 +34,10 @@ pub(crate) fn take_kind(message: &mut proto::Submission) -> SubmissionKind {
         return SubmissionKind::Action;
     };
     let runner_key = mem::take(&mut message.inputs).first().map_or(0, |part| part.key);
-    let proto::Call { job_key, checkout } = message.call.take().unwrap_or_default();
-    SubmissionKind::Call(CallGrant { owner, runner_key, job_key, checkout, token }.into())
+    let proto::Call { job_key, checkout, has_internet } = message.call.take().unwrap_or_default();
+    SubmissionKind::Call(
+        CallGrant { owner, runner_key, job_key, checkout, token, has_internet }.into(),
+    )
 }
 
 /// Leaves out the checkout.
@@ -59,6 +62,7 @@ mod tests {
             job_key,
             checkout: checkout.into(),
             token: "hidden token".into(),
+            has_internet: job_key != 0,
         };
         let key = ActionKey::new(Default::default(), Digest::of(Function::Sha256, b"a"));
         Submission {

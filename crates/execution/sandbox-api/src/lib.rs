@@ -29,7 +29,7 @@ mod spawned;
 pub mod streams;
 mod view;
 
-use std::sync::Arc;
+use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
 
 use bbb_dyn_async::dyn_async;
 
@@ -89,6 +89,16 @@ pub trait Sandbox: Send + Sync {
     /// Why commands cannot have [`Network::Bridge`], as a lowercase message. `None` if they can.
     async fn bridge_refusal(&self) -> Option<String> {
         Some("the worker runs actions without namespaces".into())
+    }
+
+    /// Closes these addresses to commands with [`Network::Internet`], also to those that are
+    /// running. A running command never regains an address. No such command starts before this has
+    /// succeeded.
+    ///
+    /// # Errors
+    /// Why commands cannot have that network, as a lowercase message.
+    async fn restrict_internet(&self, _closed: Vec<RangeInclusive<IpAddr>>) -> Result<(), String> {
+        Err("the worker runs actions without namespaces".into())
     }
 
     /// Tests whether FUSE top layers work here: executes, changes, renames and removes inputs below

@@ -208,8 +208,19 @@ pub enum Network {
     /// A private network namespace with outbound access to whatever the host reaches. Not for
     /// [`crate::Sandbox::spawn`], and only if [`crate::Sandbox::bridge_refusal`] returns `None`.
     Bridge,
+    /// A bridge that reaches only the host's name servers, and the addresses that
+    /// [`crate::Sandbox::restrict_internet`] has left open.
+    Internet,
     /// The host's network namespace.
     Host,
+}
+
+impl Network {
+    /// Whether it is a private network namespace with a way out.
+    #[must_use]
+    pub const fn is_bridged(self) -> bool {
+        matches!(self, Self::Bridge | Self::Internet)
+    }
 }
 
 /// A TCP port at 127.0.0.1 in the network namespace of a command.

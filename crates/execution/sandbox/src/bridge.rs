@@ -10,6 +10,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs, io};
 
@@ -19,6 +20,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::DEFAULT_SEARCH_PATH;
+use crate::firewall::{Firewall, Firewalls};
 use crate::init_socket::InitSocket;
 
 /// From the range for benchmarks (RFC 2544). The default, 10.0.2.0/24, would hide a part of many
@@ -48,12 +50,22 @@ pub(crate) struct Bridge {
     stderr_output: Vec<u8>,
     /// Kept open, because `slirp4netns` opens the namespaces through `/proc`.
     _namespaces: [OwnedFd; 2],
+    /// Gets further rules while it is kept.
+    firewall: Option<Arc<Firewall>>,
 }
 
 impl Bridge {
     /// Waits for the init's namespaces and starts the program. `None` if the init exits without
-    /// sending them.
-    pub(crate) async fn start(socket: InitSocket) -> io::Result<Option<Self>> {
+    /// sending them. With `firewalls`, the network first gets one of those.
+    pub(crate) async fn start(
+        socket: InitSocket,
+        firewalls: Option<&Firewalls>,
+    ) -> io::Result<Option<Self>> {
+        let mut firewall = None;
+        if let Some(firewalls) = firewalls {
+            let Some([netfilter]) = socket.receive().await? else { return Ok(None) };
+            firewall = Some(firewalls.add(netfilter).await?);
+        }
         let Some(namespaces) = socket.receive::<2>().await? else { return Ok(None) };
         let fd_folder = fs::canonicalize("/proc/self/fd")?;
         let [network, user] =
@@ -68,6 +80,7 @@ impl Bridge {
             .arg(find_program(PROGRAM)?)
             .args(["--ready-fd=3", "--exit-fd=4", "--configure", "--mtu=65520", "--enable-ipv6"])
             .args(["--cidr", SUBNET, "--enable-seccomp", "--netns-type=path"])
+            .args(firewall.is_some().then_some("--disable-host-loopback"))
             .arg(if is_privileged {
                 "--enable-sandbox".into()
             } else {
@@ -82,11 +95,23 @@ impl Bridge {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        Ok(Some(Self { child, stderr_output: Vec::new(), _namespaces: namespaces }))
+        Ok(Some(Self { child, stderr_output: Vec::new(), _namespaces: namespaces, firewall }))
+    }
+
+    /// Returns when the program has ended. Kills it if its firewall fails.
+    pub(crate) async fn serve(&mut self) {
+        let Some(firewall) = self.firewall.clone() else { return self.read_stderr().await };
+        tokio::select! {
+            () = self.read_stderr() => {}
+            () = firewall.failure.notified() => {
+                // Fails only if the program has exited.
+                let _ = self.child.start_kill();
+            }
+        }
     }
 
     /// Reads the program's stderr to its end. The program would block on a full pipe.
-    pub(crate) async fn read_stderr(&mut self) {
+    async fn read_stderr(&mut self) {
         let Some(stderr) = &mut self.child.stderr else { return };
         let free_bytes = MAX_MESSAGE_BYTES.saturating_sub(self.stderr_output.len() as u64);
         let _ = stderr.take(free_bytes).read_to_end(&mut self.stderr_output).await;

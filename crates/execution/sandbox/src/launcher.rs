@@ -50,6 +50,7 @@ mod syscalls;
 mod template;
 mod top_layer;
 
+pub(crate) use bridge::name_servers;
 pub use cgroup_helper::undelegated_service;
 pub use oom::oom_group_file;
 pub(crate) use template::{RESOLV_CONF, account_files, root_only_paths};

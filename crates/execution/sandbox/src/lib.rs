@@ -20,7 +20,8 @@
 //!
 //! The rest of the host, including the node's cache, is not mounted. The action has `no_new_privs`,
 //! no capabilities, a system call filter (`launcher::seccomp`) and no core dumps. Loopback is up;
-//! the host's network is available on request, directly or through `bridge`.
+//! the host's network is available on request, directly or through `bridge`, which `firewall` can
+//! restrict.
 //!
 //! # Without namespaces ([`Mode::None`])
 //! An action gets its own session, the request's environment and `no_new_privs`, but can see the
@@ -38,6 +39,7 @@ mod conceal;
 mod connection;
 mod control;
 mod descriptors;
+mod firewall;
 mod hidden;
 mod init_socket;
 pub mod launcher;

@@ -1,17 +1,23 @@
 //! The node's side of the sandbox: probes the machine at startup, validates requests and sends them
 //! to the launcher process. The worker calls it through [`Sandbox`].
 
+mod bridges;
+
 use std::fs;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bbb_dyn_async::dyn_async;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
+use self::bridges::{bridge_failed, with_bridge_error};
 use crate::bridge::Bridge;
 use crate::connection::LauncherConnection;
+use crate::firewall::Firewalls;
 use crate::hidden::{HiddenPaths, HidingPlan};
 use crate::init_socket::InitSocket;
 use crate::launcher;
@@ -37,6 +43,9 @@ pub struct LinuxSandbox {
     /// The outcome of the last bridge network trial. A success is final, so that a transient fault
     /// cannot put an action on the host's network.
     bridge_trial: watch::Sender<Option<Result<(), String>>>,
+    firewalls: Firewalls,
+    /// Set once a bridge with a firewall has worked.
+    internet_trial: OnceCell<()>,
     /// The next request id. Ids are never reused, so a late report cannot match another request.
     next_id: AtomicU64,
     current: tokio::sync::Mutex<CurrentLauncher>,
@@ -156,6 +165,8 @@ impl LinuxSandbox {
             },
             namespace_error: None,
             bridge_trial: watch::Sender::new(None),
+            firewalls: Firewalls::default(),
+            internet_trial: OnceCell::new(),
             next_id: AtomicU64::new(1),
             current: tokio::sync::Mutex::new(current),
         };
@@ -229,7 +240,7 @@ impl LinuxSandbox {
         if let Some(bridge) = &mut bridge {
             tokio::select! {
                 _ = process.wait_unchecked() => {}
-                () = bridge.read_stderr() => {}
+                () = bridge.serve() => {}
             }
         }
         match process.wait_unchecked().await {
@@ -254,13 +265,14 @@ impl LinuxSandbox {
             |is_needed: bool| is_needed.then(|| InitSocket::open(&mut passed)).transpose();
         let layer =
             open(request.top_layer.is_some()).map_err(layer_failed)?.zip(request.top_layer.clone());
-        let bridge_socket = open(request.network == Network::Bridge).map_err(bridge_failed)?;
+        let bridge_socket = open(request.network.is_bridged()).map_err(bridge_failed)?;
+        let firewalls = (request.network == Network::Internet).then_some(&self.firewalls);
         let port = request.loopback_port.clone();
         let port = open(port.is_some()).map_err(port_failed)?.zip(port);
         let process = self.submit(request, trial, passed, kind).await?;
         let mut bridge = None;
         if let Some(socket) = bridge_socket {
-            bridge = Bridge::start(socket).await.map_err(bridge_failed)?;
+            bridge = Bridge::start(socket, firewalls).await.map_err(bridge_failed)?;
         }
         if let Some((socket, port)) = port
             && let Some([listener]) = socket.receive().await.map_err(port_failed)?
@@ -329,12 +341,6 @@ impl LinuxSandbox {
         self.namespace_error.as_ref()
     }
 
-    /// Watches the outcome of the trials that [`Sandbox::bridge_refusal`] runs. `None` before the
-    /// first trial.
-    pub fn bridge_trials(&self) -> watch::Receiver<Option<Result<(), String>>> {
-        self.bridge_trial.subscribe()
-    }
-
     /// The launcher's process id, for tests and monitoring.
     pub async fn launcher_process(&self) -> u32 {
         self.current.lock().await.connection.pid()
@@ -348,7 +354,7 @@ impl Sandbox for LinuxSandbox {
     }
 
     async fn spawn(&self, request: Request) -> Result<Spawned, Error> {
-        if request.top_layer.is_some() || request.network == Network::Bridge {
+        if request.top_layer.is_some() || request.network.is_bridged() {
             return Err(Error::Invalid(
                 "a spawned command cannot have a top layer or a bridge".into(),
             ));
@@ -376,15 +382,12 @@ impl Sandbox for LinuxSandbox {
     }
 
     async fn bridge_refusal(&self) -> Option<String> {
-        if *self.bridge_trial.borrow() != Some(Ok(())) {
-            let outcome = match self.features.mode {
-                Mode::None => Err("the worker runs actions without namespaces".into()),
-                _ => self.trial(Trial::Bridge, None).await.map_err(unavailable_reason),
-            };
-            self.bridge_trial
-                .send_modify(|last| *last = last.take().filter(Result::is_ok).or(Some(outcome)));
-        }
-        self.bridge_trial.borrow().clone()?.err()
+        self.try_bridge().await.err()
+    }
+
+    async fn restrict_internet(&self, closed: Vec<RangeInclusive<IpAddr>>) -> Result<(), String> {
+        self.firewalls.close(closed).await;
+        self.try_internet().await
     }
 
     async fn try_top_layer(&self, layer: Arc<dyn TopLayer>) -> Result<(), String> {
@@ -393,18 +396,6 @@ impl Sandbox for LinuxSandbox {
 
     fn features(&self) -> &SandboxFeatures {
         &self.features
-    }
-}
-
-fn bridge_failed(source: std::io::Error) -> Error {
-    Error::Setup { what: "start a bridge network".into(), source }
-}
-
-/// The error that `bridge` has printed, which explains more than that of the sandbox.
-async fn with_bridge_error(error: Error, bridge: Option<Bridge>) -> Error {
-    match bridge {
-        Some(bridge) => bridge.startup_error().await.map_or(error, bridge_failed),
-        None => error,
     }
 }
 

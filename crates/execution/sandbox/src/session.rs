@@ -53,7 +53,7 @@ impl Session for LinuxSession {
         let end = self.end.as_mut().ok_or(Error::Lost)?;
         let drain_bridge = async {
             if let Some(bridge) = &mut self.bridge {
-                bridge.read_stderr().await;
+                bridge.serve().await;
             }
             std::future::pending().await
         };

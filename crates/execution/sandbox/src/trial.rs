@@ -30,8 +30,8 @@ pub(crate) enum Trial {
     Overlay,
     /// A plain folder with a hard link to a file that this host uid owns.
     HardLink(u32),
-    /// A plain folder, and a bridge network.
-    Bridge,
+    /// A plain folder, and this kind of bridge network.
+    Bridge(Network),
 }
 
 impl Trial {
@@ -55,7 +55,7 @@ impl Trial {
             Trial::Overlay => ExecRoot::Overlay { lowers: vec![lower], upper, work },
             _ => ExecRoot::Plain(upper),
         };
-        let network = if self == Trial::Bridge { Network::Bridge } else { Network::Loopback };
+        let network = if let Trial::Bridge(kind) = self { kind } else { Network::Loopback };
         let request = Request::new(vec![TRIAL_INPUT.into()], root, tmp, output.clone(), output);
         Ok(Request { network, ..request })
     }
@@ -87,7 +87,7 @@ impl Trial {
     pub(crate) fn inputs_intact(self, folder: &Path) -> bool {
         let shared = folder.join("lower");
         match self {
-            Trial::Plain | Trial::Bridge => true,
+            Trial::Plain | Trial::Bridge(_) => true,
             Trial::Overlay => INPUTS.iter().all(|name| has_content(&shared.join(name))),
             Trial::HardLink(_) => {
                 let file = shared.join(TRIAL_INPUT);

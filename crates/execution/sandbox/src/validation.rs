@@ -53,6 +53,9 @@ pub(crate) fn validate_features(
     if request.network == Network::Host && config.containers {
         return invalid("containers require a network namespace");
     }
+    if request.network == Network::Internet && config.containers {
+        return invalid("a command that runs containers could remove its firewall");
+    }
     if request.top_layer.is_some() && matches!(request.root, ExecRoot::Plain(_)) {
         return invalid("a top layer requires an overlay");
     }
@@ -65,9 +68,7 @@ pub(crate) fn validate_features(
     if request.user != User::DEFAULT && features.mode == Mode::None {
         return invalid("another user requires namespaces");
     }
-    if (request.network == Network::Bridge || !request.caches.is_empty())
-        && features.mode == Mode::None
-    {
+    if (request.network.is_bridged() || !request.caches.is_empty()) && features.mode == Mode::None {
         return invalid("bridges and caches require namespaces");
     }
     let image_folders = config.image_folders.iter().filter(|_| request.image.is_some());

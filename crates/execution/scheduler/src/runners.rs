@@ -45,6 +45,10 @@ pub struct CallGrant {
     /// The credential with which the worker passes the command's requests on to the cluster. It is
     /// never logged, stored or shown.
     pub token: String,
+    /// Whether the caller has the permission `internet`. It counts only under
+    /// [`Restrictions::no_network`](crate::Restrictions::no_network), so a program that drops it
+    /// gives no network.
+    pub has_internet: bool,
 }
 
 /// A runner at one moment.

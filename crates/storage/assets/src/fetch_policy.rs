@@ -1,13 +1,12 @@
 //! SSRF protection: decides which hosts and addresses a node may fetch from. It does no I/O:
 //! `OriginClient` resolves names and checks each address here before connecting.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    sync::Arc,
-};
+use std::{fmt, net::IpAddr, sync::Arc};
 
-use crate::host_pattern::{HostPattern, is_within, normalized_name, strip_brackets};
+use crate::{
+    host_pattern::{HostPattern, normalized_name, strip_brackets},
+    public::is_public,
+};
 
 /// Why the policy refuses a destination.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -113,59 +112,6 @@ impl fmt::Debug for FetchPolicy {
             .field("allow", &self.allow)
             .field("only", &self.only)
             .finish_non_exhaustive()
-    }
-}
-
-/// Non-public IPv4 networks, from IANA's special-purpose address registry (RFC 6890).
-const SPECIAL_V4: [(Ipv4Addr, u8); 15] = [
-    (Ipv4Addr::new(0, 0, 0, 0), 8),
-    (Ipv4Addr::new(10, 0, 0, 0), 8),
-    (Ipv4Addr::new(100, 64, 0, 0), 10),
-    (Ipv4Addr::new(127, 0, 0, 0), 8),
-    (Ipv4Addr::new(169, 254, 0, 0), 16),
-    (Ipv4Addr::new(172, 16, 0, 0), 12),
-    (Ipv4Addr::new(192, 0, 0, 0), 24),
-    (Ipv4Addr::new(192, 0, 2, 0), 24),
-    (Ipv4Addr::new(192, 88, 99, 0), 24),
-    (Ipv4Addr::new(192, 168, 0, 0), 16),
-    (Ipv4Addr::new(198, 18, 0, 0), 15),
-    (Ipv4Addr::new(198, 51, 100, 0), 24),
-    (Ipv4Addr::new(203, 0, 113, 0), 24),
-    (Ipv4Addr::new(224, 0, 0, 0), 4),
-    (Ipv4Addr::new(240, 0, 0, 0), 4),
-];
-
-/// Non-public networks within 2000::/3. Outside that range, only addresses that embed an IPv4
-/// address can be public.
-const SPECIAL_V6: [(Ipv6Addr, u8); 3] = [
-    (Ipv6Addr::new(0x2001, 0, 0, 0, 0, 0, 0, 0), 23),
-    (Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0), 32),
-    (Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 0), 20),
-];
-
-/// Whether an address is on the public internet.
-fn is_public(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(v4) => !SPECIAL_V4
-            .iter()
-            .any(|(network, prefix)| is_within(v4.into(), (*network).into(), *prefix)),
-        IpAddr::V6(v6) => {
-            let [a, b, c, d, e, f, g, h] = v6.segments();
-            let inner = match [a, b, c, d, e, f] {
-                // NAT64 (RFC 6052) and 6to4 (RFC 3056).
-                [0x64, 0xff9b, 0, 0, 0, 0] => Some([g, h]),
-                [0x2002, ..] => Some([b, c]),
-                _ => None,
-            };
-            if let Some([high, low]) = inner {
-                return is_public(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into());
-            }
-            // Within 2000::/3, the global unicast range.
-            a & 0xe000 == 0x2000
-                && !SPECIAL_V6
-                    .iter()
-                    .any(|(network, prefix)| is_within(v6.into(), (*network).into(), *prefix))
-        }
     }
 }
 

@@ -104,7 +104,7 @@ pub(crate) fn normalized_name(name: &str) -> String {
 }
 
 /// Whether `address` is in `network/prefix`.
-pub(crate) fn is_within(address: IpAddr, network: IpAddr, prefix: u8) -> bool {
+fn is_within(address: IpAddr, network: IpAddr, prefix: u8) -> bool {
     let shift = |all: u32| all - u32::from(prefix);
     match (address, network) {
         (IpAddr::V4(address), IpAddr::V4(network)) => {

@@ -31,7 +31,7 @@ struct CallToken {
     caller: CallerCredential,
     certificate_fingerprint: Option<[u8; 32]>,
     instance: String,
-    /// In Unix seconds. Afterwards the token has no rights, but still tells the worker whether the
+    /// In Unix seconds. Afterwards the token opens no data, but still tells the worker whether the
     /// caller of an idle runner was revoked.
     expires: u64,
 }
@@ -108,6 +108,8 @@ impl Identities {
         }
         let is_valid = now() < token.expires;
         let allowed = if is_valid { Rights::OF_RUNNER } else { Rights::NONE };
+        // With this right, the worker keeps the firewall of a runner up to date, also an idle one.
+        let allowed = allowed.with(Rights::INTERNET);
         for grant in &mut identity.grants {
             grant.rights = grant.rights.intersection(allowed);
         }

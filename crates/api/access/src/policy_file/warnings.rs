@@ -127,6 +127,10 @@ fn never_matching(rule: &Rule) -> Vec<Mistake> {
         let what = "the right metrics counts only in all instances, so this rule opens nothing";
         found.push((what.to_owned(), "Leave out instances."));
     }
+    if rule.rights.allows_any(Rights::INTERNET) && !rule.rights.allows_any(Rights::RUN) {
+        let what = "the right internet counts only for the runners of run, which this rule lacks";
+        found.push((what.to_owned(), "Add run, or give network to actions that need it."));
+    }
     found
 }
 

@@ -68,7 +68,7 @@ fn checkout(headers: &HeaderMap) -> Result<String, Status> {
     })
 }
 
-/// A grant that has only the owner and the keys, which decide the runners that a call may get.
+/// A grant that has only the parts which decide the runners that a call may get.
 fn runner_keys(
     (identity, rights): (&str, Rights),
     submission: &Submission,
@@ -96,6 +96,7 @@ fn runner_keys(
         runner_key: with_secrets.short_hash(),
         job_key: if has_job { job.short_hash().max(1) } else { 0 },
         owner,
+        has_internet: rights.allows_any(Rights::INTERNET),
         ..CallGrant::default()
     }
 }
@@ -176,6 +177,7 @@ mod tests {
             owner(ann, &call, Some("")),
             owner(("bob", Rights::RUN), &call, None),
             owner(("ann", Rights::ALL), &call, None),
+            owner(("ann", Rights::RUN.with(Rights::INTERNET)), &call, None),
         ];
         let elsewhere = CallOptions { repository: "app".into(), ..call.clone() };
         owners.push(owner(ann, &elsewhere, None));

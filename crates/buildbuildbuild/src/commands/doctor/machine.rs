@@ -195,11 +195,25 @@ async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
         return;
     }
     match sandbox.bridge_refusal().await {
-        None => check.ok("an action that sets dockerNetwork=standard has ports of its own"),
+        None => {
+            check.ok("an action that sets dockerNetwork=standard has ports of its own");
+            report_internet(check, sandbox).await;
+        }
         Some(why) => check.warning(
             why,
             "Tests and scripts that ask for a bridge get the host's ports, so they run one at a time. Calls of run get no network.",
             "Install slirp4netns, and let the node's user open /dev/net/tun.",
+        ),
+    }
+}
+
+async fn report_internet(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
+    match sandbox.restrict_internet(bbb_assets::closed_ranges([])).await {
+        Ok(()) => check.ok("the permission internet gives a runner only public addresses"),
+        Err(why) => check.warning(
+            why,
+            "Calls of run that have the permission internet, but not network, get no network.",
+            "Use a kernel with the modules nf_tables and nft_reject_inet.",
         ),
     }
 }

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
-use rustix::net::{AddressFamily, RecvFlags, SocketType};
+use rustix::net::netlink::NETFILTER;
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType};
 
 use super::containers::InnerNamespaces;
 use super::mount_paths::{mount_tmpfs, set_attributes};
@@ -20,8 +21,8 @@ use super::netlink;
 use super::network;
 use super::template::RESOLV_CONF;
 use crate::bridge::{HOST, INTERFACE, NAME_SERVER};
-use crate::descriptors;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
+use crate::{Network, descriptors};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -39,6 +40,7 @@ impl Connection {
     pub(super) fn enter(
         inner: Option<&InnerNamespaces>,
         socket: OwnedFd,
+        kind: Network,
     ) -> Result<Self, SetupError> {
         // The action gets IPv6 only if the host has it, because programs would otherwise try IPv6
         // first and fail.
@@ -48,6 +50,9 @@ impl Connection {
         // Ignore router advertisements, which would add an address while the command runs.
         let _ = fs::write("/proc/sys/net/ipv6/conf/default/accept_ra", "0");
         let mut socket = UnixStream::from(socket);
+        if kind == Network::Internet {
+            send_netfilter_socket(&socket).during(SetupStep::Firewall)?;
+        }
         connect(&mut socket, network, has_ipv6).during(SetupStep::Bridge)?;
         Ok(Self(socket))
     }
@@ -59,13 +64,23 @@ impl Connection {
     }
 }
 
+/// The node writes the rules of this network namespace through that socket (see `crate::firewall`).
+fn send_netfilter_socket(node: &UnixStream) -> rustix::io::Result<()> {
+    let (family, flags) = (AddressFamily::NETLINK, SocketFlags::CLOEXEC);
+    let netfilter = rustix::net::socket_with(family, SocketType::RAW, flags, Some(NETFILTER))?;
+    descriptors::send(node, b"!", &[netfilter]).map(drop)
+}
+
 fn connect(socket: &mut UnixStream, network: OwnedFd, has_ipv6: bool) -> io::Result<()> {
     let user = fs::File::open("/proc/self/ns/user")?;
     descriptors::send(&*socket, b"!", &[network, user.into()])?;
     socket.set_read_timeout(Some(READY_TIMEOUT))?;
     socket.read_exact(&mut [0])?;
-    if has_ipv6 {
+    // A host without IPv6 can still have its name server at `::1`.
+    if has_ipv6 || name_servers().contains(&IPV6_NAME_SERVER.into()) {
         netlink::add_address(interface_index()?, IPV6_ADDRESS.into(), 64)?;
+    }
+    if has_ipv6 {
         netlink::add_default_route(IPV6_GATEWAY)?;
     }
     Ok(())
@@ -103,15 +118,25 @@ fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), SetupEr
 /// Replaces loopback name servers (systemd's, Docker's), which the action cannot reach, with the
 /// DNS forwarder of `slirp4netns`.
 fn with_reachable_servers(resolv_conf: &str) -> String {
-    let edit = |line: &str| {
-        let server = line.strip_prefix("nameserver").and_then(|it| it.split_whitespace().next());
-        match server.and_then(|it| it.parse().ok()).filter(IpAddr::is_loopback) {
-            Some(IpAddr::V4(_)) => format!("nameserver {NAME_SERVER}\n"),
-            Some(IpAddr::V6(_)) => format!("nameserver {IPV6_NAME_SERVER}\n"),
-            None => format!("{line}\n"),
-        }
+    let edit = |line: &str| match name_server(line).filter(IpAddr::is_loopback) {
+        Some(IpAddr::V4(_)) => format!("nameserver {NAME_SERVER}\n"),
+        Some(IpAddr::V6(_)) => format!("nameserver {IPV6_NAME_SERVER}\n"),
+        None => format!("{line}\n"),
     };
     resolv_conf.lines().map(edit).collect()
+}
+
+/// The name servers that a command with a bridge asks.
+pub(crate) fn name_servers() -> Vec<IpAddr> {
+    let resolv_conf = fs::read(RESOLV_CONF).unwrap_or_default();
+    with_reachable_servers(&String::from_utf8_lossy(&resolv_conf))
+        .lines()
+        .filter_map(name_server)
+        .collect()
+}
+
+fn name_server(line: &str) -> Option<IpAddr> {
+    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
 }
 
 #[cfg(test)]

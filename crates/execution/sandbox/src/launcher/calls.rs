@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 use crate::message::{Call, LaunchRequest, Pipes};
 use crate::setup_error::{SetupError, SetupStep};
-use crate::{Network, descriptors, wire};
+use crate::{descriptors, wire};
 
 /// The descriptors that have come with one request.
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl CallReader {
         &mut self,
         launch: &LaunchRequest,
     ) -> Result<PassedDescriptors, SetupError> {
-        let has_bridge = launch.network == Network::Bridge;
+        let has_bridge = launch.network.is_bridged();
         let has_port = launch.loopback_port.is_some();
         if !(launch.has_pipes
             || launch.is_session

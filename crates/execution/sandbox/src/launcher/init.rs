@@ -260,9 +260,9 @@ fn isolate(
             network::enter_new(inner).map(|_not_pooled| None)?
         }
         Network::Loopback => Some(shared.networks.enter(network)?),
-        Network::Bridge | Network::Host => None,
+        Network::Bridge | Network::Internet | Network::Host => None,
     };
-    let connect = |socket| bridge::Connection::enter(inner, socket);
+    let connect = |socket| bridge::Connection::enter(inner, socket, launch.network);
     let bridge = bridge_socket.map(connect).transpose()?;
     if let Some((port, node)) = launch.loopback_port.zip(port_socket) {
         network::send_listener(port, &node)?;

@@ -44,7 +44,7 @@ pub(crate) fn add(
     // Names the directories that hold inputs or outputs, and so must not be mounted over.
     let skipped_mounts = if is_at_root { launch.skipped_mounts } else { SkippedMounts::default() };
     let extra_mounts = ExtraMounts::copy(launch, template)?;
-    if launch.network == Network::Bridge {
+    if launch.network.is_bridged() {
         bridge::mount_resolver_files()?;
     }
     if let Some(image) = &launch.image {

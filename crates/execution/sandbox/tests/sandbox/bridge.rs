@@ -104,6 +104,38 @@ for name in gethostbyname("service.example"), "host.docker.internal", "fd55::9":
 }
 
 #[tokio::test]
+async fn a_firewall_closes_addresses_also_while_its_command_runs() {
+    bbb_testing::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
+    if !is_in_own_host("a_firewall_closes_addresses") {
+        return;
+    }
+    let _server = TcpListener::bind("[::]:8080").unwrap();
+    start_name_server("127.0.0.53");
+    let script = r#"python3 -uc 'from socket import *
+from time import sleep
+def reaches(name): return socket().connect_ex((name, 8080)) == 0
+print(reaches("service.example"), reaches("host.docker.internal"))
+while reaches("10.0.2.9"): sleep(0.1)
+print(gethostbyname("service.example"))'"#;
+    let rig = Rig::new(Mode::Namespaces).await;
+    let (staged, request) = bridged(&rig, script);
+    let request = Request { network: Network::Internet, ..request };
+    let outcome = rig.sandbox.run(request.clone()).await;
+    assert!(matches!(outcome, Err(Error::Setup { .. })), "without a list: {outcome:?}");
+
+    let range = |first: [u8; 4], last: [u8; 4]| first.into()..=last.into();
+    rig.sandbox.restrict_internet(vec![range([198, 18, 0, 0], [198, 19, 255, 255])]).await.unwrap();
+    let closing = async {
+        until(|| staged.stdout().contains('\n')).await;
+        // More rules than one batch has.
+        let closed = (0..=255).rev().map(|last| range([10, 0, 2, last], [10, 0, 2, last]));
+        rig.sandbox.restrict_internet(closed.collect()).await.unwrap();
+    };
+    let (finished, ()) = tokio::join!(rig.run(&staged, request), closing);
+    assert_eq!(finished.stdout, "True False\n10.0.2.9\n", "{}", finished.stderr);
+}
+
+#[tokio::test]
 async fn a_bridge_that_cannot_start_or_that_ends_gives_no_result() {
     bbb_testing::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
     if !is_in_own_host("a_bridge_that_cannot_start") {

@@ -76,11 +76,11 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         let options =
             options.ok_or_else(|| Invalid::new("platform", "does not describe a call"))?;
         let tree = loaded.take_inputs()?;
-        let network_refusal = self.network_refusal(&loaded).await;
-        loaded.options.network = Some(network_refusal.is_none());
+        let network = self.network_of_call(&loaded, &grant, &runners).await;
+        let network_refusal = network.clone().err();
+        loaded.options.network = Some(network.is_ok());
         let mut prepared = self.stager.stage(loaded, report).await?;
-        prepared.network =
-            if network_refusal.is_none() { Network::Bridge } else { Network::Loopback };
+        prepared.network = network.unwrap_or(Network::Loopback);
         let fetched = clock.now();
         let call = Call {
             runners,
@@ -107,17 +107,27 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         within("storing outputs", self.settings.upload_deadline, finishing).await
     }
 
-    /// Why a call gets no bridge network. It never gets the host's, on which other callers would
-    /// reach its daemons and its port to the cluster.
-    async fn network_refusal(&self, loaded: &LoadedAction) -> Option<String> {
-        if loaded.task.submission.key.restrictions.no_network {
-            Some("you lack the permission `network`".into())
+    /// The network of a call, or why it gets none. It never gets the host's, on which other callers
+    /// would reach its daemons and its port to the cluster.
+    async fn network_of_call(
+        &self,
+        loaded: &LoadedAction,
+        grant: &CallGrant,
+        runners: &Runners,
+    ) -> Result<Network, String> {
+        let lacks_network = loaded.task.submission.key.restrictions.no_network;
+        if lacks_network && !grant.has_internet {
+            Err("the call has neither the permission `internet` nor `network`".into())
         } else if loaded.options.network == Some(false) {
-            Some("the call has asked for none".into())
+            Err("the call has asked for none".into())
         } else if self.sandbox.features().forbids_network {
-            Some("the worker forbids it".into())
+            Err("the worker forbids it".into())
+        } else if let Some(why) = self.sandbox.bridge_refusal().await {
+            Err(why)
+        } else if lacks_network {
+            runners.prepare_internet(&grant.token).await.map(|()| Network::Internet)
         } else {
-            self.sandbox.bridge_refusal().await
+            Ok(Network::Bridge)
         }
     }
 }

@@ -8,12 +8,15 @@
 mod caches;
 mod call;
 mod command;
+mod internet;
 mod pool;
 mod runner;
 mod sandbox;
 
 use std::{
     io,
+    net::IpAddr,
+    ops::RangeInclusive,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -68,6 +71,13 @@ pub trait ClusterProxy: Send + Sync + 'static {
 
     /// Whether the cluster says that the caller behind `token` may no longer use `run`.
     async fn is_revoked(&self, token: &str) -> bool;
+
+    /// The addresses that the permission `internet` does not open: those that are not public, and
+    /// those of this machine and of the members. `token` must have that permission.
+    ///
+    /// # Errors
+    /// Why they are not known, as a lowercase message.
+    async fn closed_ranges(&self, token: &str) -> Result<Vec<RangeInclusive<IpAddr>>, String>;
 }
 
 /// Receives an invocation id.
@@ -94,7 +104,14 @@ impl Runners {
         let runners = Arc::new(self);
         let (this, stop) = (Arc::clone(&runners), runners.tasks.stop());
         runners.tasks.spawn("runners", async move {
-            let work = async { tokio::join!(this.sweep(), this.measure(), this.check_callers()) };
+            let work = async {
+                tokio::join!(
+                    this.sweep(),
+                    this.measure(),
+                    this.check_callers(),
+                    this.follow_members()
+                )
+            };
             stop.until_requested(work).await;
             this.pool.end_those_of(|_| true);
         });

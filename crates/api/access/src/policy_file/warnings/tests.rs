@@ -66,6 +66,7 @@ fn a_rule_that_cannot_match_or_is_too_wide_gets_one_warning() {
         ("token = []", "token is empty"),
         ("certificate = 'CN=runner'", "can never match"),
         ("token = 'a', instances = 'x', rights = 'metrics'", "opens nothing"),
+        ("token = 'a', rights = ['execute', 'internet']", "counts only for the runners"),
         ("issuer = 'hub', repository_id = 1, trusted_branches = 'refs/heads/main'", "never match"),
         ("issuer = 'hub', repository_id = 1, trusted_branches = '^v[0-9]'", "never match"),
         ("issuer = 'hub', repository_id = 1, claims.ref = 'main'", "never match"),

@@ -14,6 +14,7 @@ use std::{
 use bbb_disk::ExternalPin;
 use bbb_platform::run::{CallOptions, HOME};
 use bbb_reapi::status::Code;
+use bbb_sandbox_api::Network;
 use bbb_scheduler::{CallGrant, Progress, RunnerState};
 use bbb_store::Subtree;
 use bbb_sync::{lock, with_causes};
@@ -205,6 +206,9 @@ impl Call {
         busy.runner.update(self, EarlierChanges::StayBesideSentFiles).await?;
         let mut line = format!("cold start in a new runner on {}", self.runners.settings.worker);
         line.extend(self.network_refusal.iter().map(|why| format!(", without the network: {why}")));
+        if self.prepared.network == Network::Internet {
+            line += ", which reaches only public addresses";
+        }
         self.say(&line).map(|()| busy)
     }
 

@@ -183,6 +183,12 @@ impl<R> Pool<R> {
         lock(&self.entries).iter().map(|entry| entry.token.clone()).collect()
     }
 
+    /// The tokens of the runners with this network.
+    pub(super) fn tokens_with(&self, network: Network) -> Vec<String> {
+        let entries = lock(&self.entries);
+        entries.iter().filter(|it| it.key.network == network).map(|it| it.token.clone()).collect()
+    }
+
     /// Ends the runners whose token `is_meant` accepts, also in the middle of a call.
     pub(super) fn end_those_of(&self, is_meant: impl Fn(&str) -> bool) {
         lock(&self.entries).retain(|entry| !is_meant(&entry.token));
