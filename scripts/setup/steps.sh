@@ -110,6 +110,20 @@ adapt_to_bazel() {
   cp -r "$root/tests/bazel/abseil/$tool/." "$folder"
 }
 
+# vendor_crate NAME VERSION: leaves the crate's source in `source`, and that of its locked dependencies in `vendor`.
+vendor_crate() {
+  install -D /dev/null "$folder/user/src/lib.rs"
+  printf '[workspace]\n[package]\nname = "user"\n[dependencies]\n%s = "=%s"\n' "$1" "$2" >"$folder/user/Cargo.toml"
+  download env --chdir="$folder/user" cargo vendor --respect-source-config
+  mv "$folder/user/vendor/$1" "$folder/source"
+  printf '\n[workspace]\n' >>"$folder/source/Cargo.toml"
+  download env --chdir="$folder/source" cargo vendor --respect-source-config ../vendor
+  rm -r "$folder/user"
+}
+
+# With `cache`, npm installs the same packages without a network.
+fill_npm_cache() { download npm --prefix "$folder" ci --no-audit --no-fund --ignore-scripts --cache "$folder/cache"; }
+
 # relink PROGRAM...: copies unpacked programs to $folder/programs, and points them at the unpacked libraries and their loader.
 relink() {
   local program patchelf=$clients/patchelf/bin/patchelf libraries loader

@@ -7,7 +7,8 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -106,6 +107,31 @@ async def until_no_runner_is_held(node: Node) -> None:
         return not any(it["held"] or it["busy"] for it in json.loads((await node.get("/status.json"))[1])["runners"])
 
     await wait_until("no runner is held", are_free, 60)
+
+
+async def until_spares(node: Node, count: int, timeout_s: float = 60) -> None:
+    async def are_ready() -> bool:
+        runners = json.loads((await node.get("/status.json"))[1])["runners"]
+        return sum(it["identity"] == "spare" and not it["busy"] for it in runners) >= count
+
+    await wait_until(f"{count} spares are ready", are_ready, timeout_s)
+
+
+async def until_saved(checkout: Checkout, saving: Awaitable[Finished], timeout_s: float = 120) -> Finished:
+    """Waits for a call with --save, and for the end of its upload."""
+    began_ms = time.time() * 1000
+    call = await saving
+    assert (found := re.search(r"stor(?:ed|ing) the save (\S+)", call.stderr)), call.stderr
+    url = checkout.environment["BBB_SERVER"].replace("grpc", "http")
+    headers = ["-H", f"Authorization: Bearer {token}"] if (token := checkout.environment.get("BBB_TOKEN")) else []
+    question = json.dumps({"key": found[1], "fallbacks": [], "paths": []})
+
+    async def is_stored() -> bool:
+        entry = json.loads((await run("curl", "-sf", *headers, "--json", question, f"{url}/files/restore")).stdout)
+        return bool(entry and json.loads(entry["description"])["saved_ms"] > began_ms)
+
+    await wait_until("the save is stored", is_stored, timeout_s)
+    return call
 
 
 def show(source: Path, target: Path) -> Path:

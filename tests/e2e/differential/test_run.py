@@ -1,6 +1,7 @@
 """Walks commits and edits through `run`. Each verdict and output must equal that of a fresh checkout on this machine."""
 
 import asyncio
+import hashlib
 import os
 import random
 import shlex
@@ -13,10 +14,10 @@ import pytest
 from lab.cluster import Cluster
 from lab.complaints import NODE_IS_LOST
 from lab.processes import run
-from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held
+from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held, until_saved, until_spares
 from lab.settings import rounds
 
-from .programs import PARTS, TOOLS, show_tool
+from .programs import PARTS, TOOLS, Tool, show_tool
 
 NEEDED = pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit", "network")
 pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns(NODE_IS_LOST), NEEDED]
@@ -102,25 +103,40 @@ async def test_a_runner_gives_what_a_fresh_checkout_gives(cluster: Cluster, work
     assert verdicts == {True, False}
 
 
+def commit(origin: Checkout, tool: Tool, change: str, number: int) -> Checkout:
+    """Makes a commit in which each part may change, and returns the clone of its job."""
+    for part in PARTS:
+        if random.random() < 0.5 or change == "mend":
+            origin.write(tool.part(part, random.choice("123456")))
+    if change == "delete":
+        (origin.folder / tool.part_path.format(random.choice(PARTS))).unlink(missing_ok=True)
+    elif change != "mend":
+        origin.write(tool.part(random.choice(PARTS), change))
+    origin.commit()
+    return origin.clone(origin.folder.parent / f"job-{number}", job=str(number))
+
+
+async def in_fresh_clone(name: str, job: Checkout, path: str, work: Path) -> list[tuple[int, str]]:
+    """The exit codes and the output of the steps that run."""
+    tool, folder = TOOLS[name], work / "fresh"
+    shutil.rmtree(folder, ignore_errors=True)
+    job.clone(folder)
+    (work / "home").mkdir(exist_ok=True)
+    environment = {"PATH": path, "HOME": str(work / "home"), "USER": "ann"}
+    build = f"bazel clean; {tool.build}" if name == "bazel" else tool.build
+    ended = [await run("sh", "-c", build, code=None, cwd=folder, env=environment)]
+    if ended[0].code == 0:
+        ended.append(await run("sh", "-c", tool.test, code=None, cwd=folder, env=environment))
+    return [(it.code, it.stdout) for it in ended]
+
+
 @pytest.mark.parametrize("name", TOOLS)
 async def test_two_jobs_at_once_give_the_verdicts_of_fresh_clones(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:
     tool, path = TOOLS[name], show_tool(name, gates)
     cluster.environment |= SHORT_HOLD
     node = await cluster.add_node(2, f"--sandbox_folder={gates}")
     origin = Checkout(work / "origin", node.url, tool.first_files())
-    home = work / "home"
-    home.mkdir()
     verdicts, cold_starts = set(), 0
-
-    def commit(change: str, number: int) -> Checkout:
-        for part in PARTS:
-            origin.write(tool.part(part, random.choice("123456")))
-        if change == "delete":
-            (origin.folder / tool.part_path.format(random.choice(PARTS))).unlink()
-        elif change != "mend":
-            origin.write(tool.part(random.choice(PARTS), change))
-        origin.commit()
-        return origin.clone(work / f"job-{number}", job=str(number))
 
     async def in_runner(job: Checkout) -> list[tuple[int, str]]:
         nonlocal cold_starts
@@ -131,23 +147,65 @@ async def test_two_jobs_at_once_give_the_verdicts_of_fresh_clones(cluster: Clust
         cold_starts += COLD_START in ended[0].stderr
         return [(it.code, it.stdout) for it in ended]
 
-    async def in_fresh_clone(job: Checkout) -> list[tuple[int, str]]:
-        folder = work / "fresh"
-        shutil.rmtree(folder, ignore_errors=True)
-        job.clone(folder)
-        environment = {"PATH": path, "HOME": str(home), "USER": "ann"}
-        build = f"bazel clean; {tool.build}" if name == "bazel" else tool.build
-        ended = [await run("sh", "-c", build, code=None, cwd=folder, env=environment)]
-        if ended[0].code == 0:
-            ended.append(await run("sh", "-c", tool.test, code=None, cwd=folder, env=environment))
-        return [(it.code, it.stdout) for it in ended]
-
     changes = ["mend", "?", "mend", "delete", "7", "mend"] * (rounds(6) // 6 or 1)
     later = random.sample(changes, len(changes))
     for number, pair in enumerate(zip(["mend", *changes], ["mend", *later], strict=True)):
-        jobs = [commit(change, 2 * number + index) for index, change in enumerate(pair)]
+        jobs = [commit(origin, tool, change, 2 * number + index) for index, change in enumerate(pair)]
         await until_no_runner_is_held(node)
         for job, steps in zip(jobs, await asyncio.gather(*map(in_runner, jobs)), strict=True):
-            assert steps == await in_fresh_clone(job), f"{job.folder.name} of {pair}"
+            assert steps == await in_fresh_clone(name, job, path, work), f"{job.folder.name} of {pair}"
             verdicts.add(steps[-1][0] == 0)
     assert (verdicts, cold_starts) == ({True, False}, 2)
+
+
+POLICY = """
+[[rule]]
+token = "main"
+rights = ["execute", "upload", "run", "events"]
+
+[[rule]]
+token = "pr-*"
+rights = ["execute", "upload", "run", "internet", "events"]
+scope = "{identity}"
+
+[[rule]]
+anyone = true
+rights = ["pages"]
+"""
+
+
+@pytest.mark.parametrize("name", TOOLS)
+async def test_jobs_that_start_from_saves_give_the_verdicts_of_fresh_clones(
+    cluster: Cluster, work: Path, gates: Path, seed: int, name: str
+) -> None:
+    tool, path, callers = TOOLS[name], show_tool(name, gates), ("main", "pr-1", "pr-2")
+    tokens = "".join(f'"{it}" = "{hashlib.sha256(f"bbb_{it}".encode()).hexdigest()}"\n' for it in callers)
+    (work / "policy.toml").write_text(f"[tokens]\n{tokens}{POLICY}")
+    cluster.flags += [f"--sandbox_folder={gates}", f"--policy={work}/policy.toml"]
+    nodes = await cluster.add_nodes(2, 2)
+    origin = Checkout(work / "origin", nodes[0].url, tool.first_files())
+    flags = [f"--env=PATH={path}", *(["--keep=out"] if name == "cmake" else [])]
+    saving = ["--save", *(["--warm=bazel build --nobuild //..."] if name == "bazel" else [])]
+    verdicts, origins = set(), set()
+    for number in range(rounds(30)):
+        caller = "main" if number % 3 == 0 else random.choice(callers[1:])
+        # A pull request may begin at an older commit than that of the save.
+        bases = origin.git("rev-list", "--max-count=3", "main").split()
+        origin.git("switch", "--quiet", *(["main"] if caller == "main" else ["-c", f"topic-{number}", random.choice(bases)]))
+        job = commit(origin, tool, random.choice(["mend", "mend", "?", "delete", "7", "5"]) if number else "mend", number)
+        job.environment["BBB_TOKEN"] = f"bbb_{caller}"
+        if number % 10 == 5:
+            await cluster.stop_all()
+            await cluster.start(nodes)
+        if number == 1:
+            await until_spares(nodes[0], len(nodes), 600)
+        steps = [await job.shell(tool.build, *flags, code=None)]
+        expected = await in_fresh_clone(name, job, path, work)
+        if steps[0].code == 0:
+            testing = job.shell(tool.test, *flags, *saving, code=None)
+            steps.append(await (until_saved(job, testing) if expected[-1][0] == 0 else testing))
+        assert [(it.code, it.stdout) for it in steps] == expected, f"job {number} of {caller}: {steps[0].stderr}"
+        assert (COLD_START in steps[0].stderr) == (number == 0), steps[0].stderr
+        verdicts.add(expected[-1][0] == 0)
+        origins |= {it for it in ("a spare runner", "starts a new runner") if it in steps[0].stderr}
+    assert verdicts == {True, False} and len(origins) == 2

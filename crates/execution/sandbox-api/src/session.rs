@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use bbb_dyn_async::dyn_async;
 use serde::{Deserialize, Serialize};
 
-use crate::{Control, Error, Request, Status};
+use crate::{Control, Error, Network, Request, Status};
 
 /// A sandbox that runs one command after another. The processes that a command leaves behind stay.
 /// Dropping the session kills them all in the background; [`Request::guard`] is dropped when that
@@ -43,6 +43,12 @@ pub trait Session: Send + Sync {
     /// # Errors
     /// If the sandbox has ended.
     async fn end_processes_except(&mut self, prefix: &str) -> Result<Survivors, Error>;
+
+    /// Turns [`Network::Withheld`] into [`Network::Bridge`] or [`Network::Internet`].
+    ///
+    /// # Errors
+    /// If the session has another network, or its firewall cannot be changed.
+    async fn open_network(&mut self, network: Network) -> Result<(), Error>;
 
     /// Stops, continues and measures all processes of the sandbox.
     fn control(&mut self) -> &mut dyn Control;

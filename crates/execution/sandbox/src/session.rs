@@ -9,9 +9,10 @@ use bbb_dyn_async::dyn_async;
 
 use crate::bridge::Bridge;
 use crate::control::ControlSocket;
+use crate::firewall::Firewalls;
 use crate::message::{CommandEnd, ControlCall, SessionCommand, environment_with_path};
 use crate::process::{Submitted, to_status};
-use crate::{Control, Error, Request, Session, Status, Survivors};
+use crate::{Control, Error, Network, Request, Session, Status, Survivors};
 
 /// The handles to an init that waits for commands.
 pub(crate) struct LinuxSession {
@@ -19,6 +20,7 @@ pub(crate) struct LinuxSession {
     /// The socket on which the init reports the end of the current command.
     pub(crate) end: Option<ControlSocket>,
     pub(crate) bridge: Option<Bridge>,
+    pub(crate) firewalls: Firewalls,
     /// Kills the sandbox on drop.
     pub(crate) _process: Submitted,
 }
@@ -53,7 +55,7 @@ impl Session for LinuxSession {
         let end = self.end.as_mut().ok_or(Error::Lost)?;
         let drain_bridge = async {
             if let Some(bridge) = &mut self.bridge {
-                bridge.read_stderr().await;
+                bridge.serve().await;
             }
             std::future::pending().await
         };
@@ -77,6 +79,13 @@ impl Session for LinuxSession {
 
     async fn end_processes_except(&mut self, prefix: &str) -> Result<Survivors, Error> {
         self.control.call(&ControlCall::EndProcessesExcept(prefix.to_owned())).await
+    }
+
+    async fn open_network(&mut self, network: Network) -> Result<(), Error> {
+        let firewall = self.bridge.as_ref().and_then(|bridge| bridge.firewall.clone());
+        let firewall = firewall.ok_or_else(|| Error::Invalid("no network is withheld".into()))?;
+        let opened = self.firewalls.open(firewall, network).await;
+        opened.map_err(|source| Error::Setup { what: "open a network".into(), source })
     }
 
     fn control(&mut self) -> &mut dyn Control {

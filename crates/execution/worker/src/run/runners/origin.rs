@@ -11,6 +11,7 @@ use std::{
 
 use bbb_disk::ExternalPin;
 use bbb_platform::run::CallOptions;
+use bbb_sandbox_api::Network;
 use bbb_sync::with_causes;
 
 use super::{
@@ -164,6 +165,9 @@ impl Call {
             }
         };
         line.extend(self.network_refusal.iter().map(|why| format!(", without the network: {why}")));
+        if self.prepared.network == Network::Internet {
+            line += ", which reaches only public addresses";
+        }
         self.say(&line).map(|()| busy)
     }
 

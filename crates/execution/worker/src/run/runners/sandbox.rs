@@ -53,6 +53,21 @@ struct Guard {
 impl RunnerSandbox {
     /// Starts a sandbox in `folder`, with the image, the user and the network of `call`.
     pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
+        // The processes of a spare can go on only in a sandbox that gets its job's network later.
+        if call.grant.is_spare()
+            && call.options.warm_command.is_some()
+            && let Ok(sandbox) = Self::with_network(call, folder, Network::Withheld).await
+        {
+            return Ok(sandbox);
+        }
+        Self::with_network(call, folder, call.prepared.network).await
+    }
+
+    async fn with_network(
+        call: &Call,
+        folder: &SharedFolder,
+        network: Network,
+    ) -> Result<Self, Error> {
         const WHAT: &str = "start a runner";
         let Call { runners, prepared, .. } = call;
         let (alive, all_exited) = oneshot::channel();
@@ -62,7 +77,7 @@ impl RunnerSandbox {
             image: prepared.image_root(folder),
             user: prepared.user,
             mount_point: HOME.into(),
-            network: prepared.network,
+            network,
             loopback_port: Some(LoopbackPort { number: CLUSTER_PORT, listener: sender }),
             limits: runners.settings.limits,
             guard: Some(Arc::new(Guard {
@@ -85,7 +100,7 @@ impl RunnerSandbox {
             listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
         let listener = listener.map_err(|error| Error::fault(WHAT, error))?;
         let mount_points = changes_of_image(folder, call.kept_paths(&[])).await?;
-        Ok(Self { session, listener, network: prepared.network, mount_points, all_exited })
+        Ok(Self { session, listener, network, mount_points, all_exited })
     }
 
     /// Leaves only Bazel's servers running, and the image as it was apart from its caches. Also
@@ -105,6 +120,7 @@ impl RunnerSandbox {
         if !servers.is_empty()
             && !survivors.has_shared_memory
             && changes_of_image(folder, kept.clone()).await?.is_subset(&self.mount_points)
+            && self.connect(call).await
         {
             return Ok((self, kept));
         }
@@ -116,9 +132,15 @@ impl RunnerSandbox {
         Ok((Self::start(call, folder).await?, kept))
     }
 
-    /// Whether `call` may have this sandbox of a spare.
-    pub(super) fn suits(&self, call: &Call) -> bool {
-        self.network == call.prepared.network
+    /// Gives the sandbox of a spare the network of `call`. Returns whether it now has that.
+    async fn connect(&mut self, call: &Call) -> bool {
+        let wanted = call.prepared.network;
+        if self.network == Network::Withheld
+            && (wanted == Network::Loopback || self.session.open_network(wanted).await.is_ok())
+        {
+            self.network = wanted;
+        }
+        self.network == wanted
     }
 
     /// Kills all processes, and waits for their end.

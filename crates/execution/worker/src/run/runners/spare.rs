@@ -77,11 +77,10 @@ impl Call {
         Ok(EndedCall { finished, live_logs: None })
     }
 
-    /// Takes the spare of `save` out of the pool, if it suits this call.
+    /// Takes the spare of `save` out of the pool.
     pub(super) fn take_spare(&self, save: &Save) -> Option<Runner> {
         self.runners.pool.remove_idle(|runner| {
             runner.lineage.spare_of.as_ref().is_some_and(|it| it.is_same_as(save))
-                && runner.sandbox.suits(self)
         })
     }
 
