@@ -192,7 +192,9 @@ impl Call {
     pub(super) async fn copy_of_save(&self, save: &Save) -> Result<BusyRunner, String> {
         let copying = async {
             let ready = self.ready_copy(save).await?;
-            let (runner, pin) = Runner::start(self, Some(ready)).await?;
+            let started = Runner::start(self, Some(ready)).await;
+            let discard = |_: &Error| self.runners.ready.discard(&self.copy_name(&save.key));
+            let (runner, pin) = started.inspect_err(discard)?;
             let mut busy = self.watch(runner, pin);
             busy.runner.update(self, EarlierChanges::Go(self.kept_paths(&[]))).await?;
             Ok(busy)

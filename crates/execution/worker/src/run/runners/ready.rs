@@ -88,6 +88,11 @@ impl ReadyCopies {
         slot
     }
 
+    /// Makes the next runner download a copy that may be damaged.
+    pub(super) fn discard(&self, name: &str) {
+        lock(&self.0).retain(|(it, _)| it != name);
+    }
+
     pub(super) async fn upload_turn(&self, name: &str) -> OwnedMutexGuard<()> {
         Arc::clone(&self.slot(name).upload_turn).lock_owned().await
     }
