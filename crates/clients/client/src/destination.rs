@@ -2,9 +2,10 @@
 //! seen half written or with a wrong mtime. `cache restore` and `gocacheprog` use it.
 
 use std::{
+    collections::HashMap,
     fs::{File, Permissions},
     io,
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -59,6 +60,40 @@ impl ModeAndMtime {
     }
 }
 
+/// Fails if one of the `written` files has replaced another. That happens where names ignore case
+/// or Unicode form, as on macOS.
+pub(crate) fn ensure_distinct<'a>(
+    written: impl Iterator<Item = &'a Destination>,
+) -> anyhow::Result<()> {
+    let mut paths = HashMap::new();
+    for Destination { path, .. } in written {
+        let Ok(file) = path.symlink_metadata() else { continue };
+        if let Some(other) = paths.insert((file.dev(), file.ino()), path) {
+            anyhow::bail!(
+                "{other:?} and {path:?} are one file on this file system, so one has replaced the other"
+            );
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn cannot_write(path: &Path) -> String {
     format!("cannot write {}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_names_of_one_written_file_are_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(".", folder.path().join("alias")).unwrap();
+        let written = ["a", "b", "alias/a"]
+            .map(|name| Destination { path: folder.path().join(name), mode_and_mtime: None });
+        written.iter().for_each(|it| it.replace_with(&mut io::empty()).unwrap());
+        ensure_distinct(written[..2].iter()).unwrap();
+        let refusal = ensure_distinct(written.iter()).unwrap_err().to_string();
+        assert!(refusal.contains("alias/a\" are one file"), "{refusal}");
+    }
 }

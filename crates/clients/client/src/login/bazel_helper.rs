@@ -14,7 +14,9 @@ pub(super) struct BazelHelper {
 
 impl BazelHelper {
     pub(super) fn for_host(host: &str) -> anyhow::Result<Self> {
-        let program = env::current_exe().context("cannot find the path of this program")?;
+        // On macOS, the path is not resolved, and may be relative.
+        let program = env::current_exe().and_then(std::path::absolute);
+        let program = program.context("cannot find the path of this program")?;
         Ok(Self::of_program(host, &quoted(&program)?))
     }
 

@@ -4,16 +4,13 @@
 use std::io::{self, IsTerminal as _, Read as _};
 
 use anyhow::Context as _;
-use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
-    termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr},
-};
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
 use crate::print;
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
 /// A paste has ended after this much silence. A slow link delivers it in parts.
-const PASTE_GAP: Timespec = Timespec { tv_sec: 0, tv_nsec: 300_000_000 };
+const PASTE_GAP_DECISECONDS: u8 = 3;
 
 /// Reads all input, or from a terminal one paste. While the text `is_cut_off`, asks for more.
 pub(super) fn read(what: &str, is_cut_off: impl Fn(&str) -> bool) -> anyhow::Result<String> {
@@ -55,12 +52,12 @@ fn read_rest_of_paste(bytes: &mut Vec<u8>) -> io::Result<()> {
     let usual = tcgetattr(&stdin)?;
     let mut unbuffered = usual.clone();
     unbuffered.local_modes.remove(LocalModes::ICANON);
-    unbuffered.special_codes[SpecialCodeIndex::VMIN] = 1;
+    // The terminal times each read, because `poll` does not work for `/dev/tty` on macOS.
+    unbuffered.special_codes[SpecialCodeIndex::VMIN] = 0;
+    unbuffered.special_codes[SpecialCodeIndex::VTIME] = PASTE_GAP_DECISECONDS;
     tcsetattr(&stdin, OptionalActions::Now, &unbuffered)?;
     let mut drain = || {
-        while poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&PASTE_GAP))? > 0
-            && read_once(bytes)?
-        {}
+        while read_once(bytes)? {}
         Ok(())
     };
     let outcome = drain();
@@ -68,7 +65,7 @@ fn read_rest_of_paste(bytes: &mut Vec<u8>) -> io::Result<()> {
     outcome
 }
 
-/// Returns whether more may follow. It bypasses the buffer of `Stdin`, which `poll` cannot see.
+/// Returns whether more may follow.
 fn read_once(bytes: &mut Vec<u8>) -> io::Result<bool> {
     let mut buffer = [0; 4096];
     let count = rustix::io::retry_on_intr(|| rustix::io::read(io::stdin(), &mut buffer))?;

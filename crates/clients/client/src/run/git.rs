@@ -5,6 +5,7 @@ use std::{
     io::Write as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    sync::Mutex,
     thread,
 };
 
@@ -20,6 +21,10 @@ const CI_BRANCH_VARIABLES: [&str; 4] =
 
 /// A hook gets these for the outer repository.
 const REPOSITORY_VARIABLES: [&str; 3] = ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"];
+
+/// macOS cannot create a pipe with close-on-exec in one step. A git that another thread starts
+/// meanwhile would inherit the pipe, and hold it open.
+static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
 /// A working tree: the one around the current folder, or one of its submodules.
 pub(super) struct Checkout {
@@ -130,6 +135,7 @@ impl RunningGit {
         for name in REPOSITORY_VARIABLES.iter().filter(|_| is_submodule) {
             git.env_remove(name);
         }
+        let _guard = cfg!(target_os = "macos").then(|| SPAWN_LOCK.lock());
         git.spawn().map(Self).context("cannot start git, which run needs to list the files")
     }
 

@@ -10,15 +10,13 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 
-use crate::ci_job;
+use crate::{boot_id, ci_job};
 
 /// Holds a random number, which tells apart two containers that look the same.
 const CHECKOUT_FILE: &str = "bbb-checkout";
 
 /// Holds a job's id, a space and the id of its latest call.
 const LATEST_CALL_FILE: &str = "bbb-latest-call";
-
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 pub(crate) struct Job {
     /// A hash.
@@ -66,7 +64,7 @@ fn checkout_id(git_folder: &Path) -> String {
     let place = git_folder.metadata().map(|it| [it.dev(), it.ino()]).unwrap_or_default();
     let parts = [
         &*fs::read(path).unwrap_or_default(),
-        &fs::read(BOOT_ID).unwrap_or_default(),
+        boot_id().as_bytes(),
         place.map(u64::to_be_bytes).as_flattened(),
         git_folder.as_os_str().as_encoded_bytes(),
     ]

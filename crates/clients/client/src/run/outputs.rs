@@ -18,7 +18,7 @@ use bbb_store::HashedFile;
 
 use super::{digests::Stamp, tree::SentFiles};
 use crate::{
-    destination::{Destination, ModeAndMtime, cannot_write},
+    destination::{Destination, ModeAndMtime, cannot_write, ensure_distinct},
     progress::Progress,
     remote_cas::RemoteCas,
 };
@@ -100,6 +100,7 @@ pub(super) async fn fetch(
         }
     }
     cas.download(&plan.files, &Progress::new("Fetching")).await?;
+    ensure_distinct(plan.files.values().flatten())?;
     for (path, target) in std::mem::take(&mut plan.symlinks) {
         if path.read_link().is_ok_and(|it| it == Path::new(&target)) || plan.keeps_edit(&path) {
             continue;

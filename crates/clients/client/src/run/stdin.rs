@@ -166,11 +166,14 @@ fn read_pipe(mut pipe: File, send: impl Fn(Vec<u8>) -> io::Result<()>) -> io::Re
     }
     let mut buffer = vec![0; PIECE_BYTES];
     loop {
-        // Another process may have made the descriptor non-blocking.
-        wait_for_input(&pipe)?;
-        match pipe.read(&mut buffer)? {
-            0 => return Ok(()),
-            count => send(buffer[..count].to_vec())?,
+        // The read comes first, because `poll` on macOS does not report the end of a named pipe.
+        match pipe.read(&mut buffer) {
+            Ok(0) => return Ok(()),
+            // Another process may have made the descriptor non-blocking.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                wait_for_input(&pipe)?;
+            }
+            count => send(buffer[..count?].to_vec())?,
         }
     }
 }

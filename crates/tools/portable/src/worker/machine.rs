@@ -5,11 +5,11 @@ use std::{
     env, fs, io,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::Command,
     thread,
 };
 
 use anyhow::Context as _;
+use bbb_client::sysctl;
 use bbb_scheduler::MAX_SLOTS;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -70,17 +70,6 @@ pub(super) fn set_open_file_limit() {
 fn soft_limit(Rlimit { current, maximum }: Rlimit) -> u64 {
     let inherited = current.filter(|limit| *limit <= MAX_OPEN_FILES).unwrap_or(0);
     inherited.max(WANTED_OPEN_FILES).min(maximum.unwrap_or(u64::MAX))
-}
-
-/// Empty if it is unknown.
-pub(super) fn boot_id() -> String {
-    let of_linux = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
-    of_linux.or_else(|| sysctl("kern.bootsessionuuid")).unwrap_or_default()
-}
-
-fn sysctl(name: &str) -> Option<String> {
-    let output = Command::new("/usr/sbin/sysctl").args(["-n", name]).output().ok()?;
-    Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }
 
 #[cfg(test)]

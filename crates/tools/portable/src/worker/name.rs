@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use super::machine::boot_id;
+use bbb_client::boot_id;
 
 const MAX_NAME_BYTES: usize = 100;
 
