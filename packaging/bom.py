@@ -1,6 +1,6 @@
-"""bom.py TARGET BINARY BOM NOTICES: describes the crates that the binary is built from.
+"""bom.py PACKAGE TARGET NOTICES [BINARY BOM]: describes the crates that the package's binary is built from.
 
-Writes a CycloneDX 1.5 bill of materials to BOM and the crates' licence texts to NOTICES. The crates come from
+Writes the crates' licence texts to NOTICES, and for Linux a CycloneDX 1.5 bill of materials to BOM. The crates come from
 `cargo tree`, which resolves features for this one package; `cargo metadata` alone would add those of the tests.
 """
 
@@ -25,11 +25,11 @@ def cargo(*arguments):
     return subprocess.run(["cargo", *arguments, "--locked"], cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def dependency_graph(target):
+def dependency_graph(package, target):
     """Maps each (name, version) to its direct dependencies. The first key is the binary's own crate."""
     graph = {}
     path = []
-    tree = cargo("tree", "-p", "buildbuildbuild", "--target", target, "--edges", "normal,no-proc-macro", "--prefix", "depth")
+    tree = cargo("tree", "-p", package, "--target", target, "--edges", "normal,no-proc-macro", "--prefix", "depth")
     for line in tree.splitlines():
         depth, name, version = re.match(r"(\d+)(\S+) v(\S+)", line).groups()
         crate = (name, version)
@@ -86,10 +86,7 @@ def notices(packages):
     return "\n".join(lines) + "\n"
 
 
-def main(target, binary, bom_file, notices_file):
-    graph = dependency_graph(target)
-    metadata = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", target))
-    packages = {(package["name"], package["version"]): package for package in metadata["packages"]}
+def bill_of_materials(graph, packages, target, binary):
     lock = tomllib.loads((ROOT / "Cargo.lock").read_text())
     checksums = {(package["name"], package["version"]): package.get("checksum") for package in lock["package"]}
     own, *crates = graph
@@ -99,7 +96,7 @@ def main(target, binary, bom_file, notices_file):
     edges = {purl(crate): sorted(map(purl, graph[crate])) for crate in [own, *crates]}
     edges[purl(own)] += [entry["bom-ref"] for entry in runtime]
     time = datetime.datetime.fromtimestamp(int(os.environ["SOURCE_DATE_EPOCH"]), datetime.timezone.utc)
-    bom = {
+    return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "serialNumber": uuid.uuid5(uuid.NAMESPACE_OID, digest).urn,
@@ -112,12 +109,19 @@ def main(target, binary, bom_file, notices_file):
         "components": [component(crate, packages[crate], checksums[crate]) for crate in crates] + runtime,
         "dependencies": [{"ref": reference, "dependsOn": others} for reference, others in edges.items()],
     }
-    pathlib.Path(bom_file).write_text(json.dumps(bom, indent=1) + "\n")
-    foreign = [packages[crate] for crate in crates if packages[crate]["source"]]
+
+
+def main(own_package, target, notices_file, binary=None, bom_file=None):
+    graph = dependency_graph(own_package, target)
+    metadata = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", target))
+    packages = {(package["name"], package["version"]): package for package in metadata["packages"]}
+    foreign = [packages[crate] for crate in sorted(graph) if packages[crate]["source"]]
     pathlib.Path(notices_file).write_text(notices(foreign), encoding="utf-8")
+    if bom_file:
+        pathlib.Path(bom_file).write_text(json.dumps(bill_of_materials(graph, packages, target, binary), indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    if len(sys.argv) != 5:
+    if len(sys.argv) not in (4, 6):
         sys.exit(__doc__)
     main(*sys.argv[1:])

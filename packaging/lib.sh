@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Makes the artifacts of a release, for scripts/release and tests/packages/run. Sourced after scripts/lib.sh.
+# Makes the artifacts of a release, for scripts/release, scripts/release-macos and tests/packages/run. Sourced after scripts/lib.sh.
 # The functions expect 'set -e'. ARCH is a Debian architecture: amd64 or arm64.
 
 # shellcheck source=scripts/lib.sh
@@ -55,7 +55,7 @@ manual() {
 # make_bom ARCH BINARY BOM NOTICES: writes the CycloneDX bill of materials and the licence texts of the crates.
 make_bom() {
   command -v cargo >/dev/null || die "needs Rust: there is no cargo on the PATH"
-  python3 "$packaging/bom.py" "$(cpu_of "$1")-unknown-linux-gnu" "$2" "$3" "$4"
+  python3 "$packaging/bom.py" buildbuildbuild "$(cpu_of "$1")-unknown-linux-gnu" "$4" "$2" "$3"
 }
 
 # make_tarball ARCH BINARY NOTICES OUTPUT
@@ -114,19 +114,25 @@ make_deb() (
   dpkg-deb --root-owner-group "-Z$format" "-z$compression" --build "$stage" "$4" >/dev/null
 )
 
-# make_wheel PROGRAM NOTICES FOLDER FLAG...: compiles buildbuildbuild or bbb with these flags of maturin, and writes its wheel to the folder.
+# make_wheel PROGRAM TRIPLE FOLDER FLAG...: compiles buildbuildbuild or bbb with these flags of maturin. Writes its wheel to the new
+# folder, and beside it the program and its THIRD-PARTY-NOTICES. Needs the tool maturin of tests/tools.txt.
 make_wheel() (
-  project=buildbuildbuild crate=buildbuildbuild stage=$(mktemp -d)
+  project=buildbuildbuild crate=buildbuildbuild package=buildbuildbuild tools=${clients:?}/maturin/bin options=("${@:4}") stage=$(mktemp -d)
   trap 'rm -rf "$stage"' EXIT
   # On PyPI, the name bbb belongs to another project.
-  [ "$1" != bbb ] || project=buildbuildbuild-client crate=tools/portable
-  "$root/scripts/setup-clients" maturin
+  [ "$1" != bbb ] || project=buildbuildbuild-client crate=tools/portable package=bbb-portable
+  [[ $2 != *-linux-* ]] || options+=(--compatibility=manylinux2014 --auditwheel=skip)
+  mkdir "$3"
+  python3 "$packaging/bom.py" "$package" "$2" "$3/THIRD-PARTY-NOTICES"
   sed "s|@NAME@|$project|; s|@MANIFEST@|$root/crates/$crate/Cargo.toml|" "$packaging/wheel.toml" >"$stage/pyproject.toml"
-  cp "$root/LICENSE" "$stage"
-  cp "$2" "$stage/THIRD-PARTY-NOTICES"
+  cp "$root/LICENSE" "$3/THIRD-PARTY-NOTICES" "$stage"
   # Outside the checkout, rustup would not find the version of Rust that it names.
   rust=$(cd "$root" && rustc --print sysroot)
-  cd "$stage" && env PATH="$rust/bin:$PATH" "${clients:?}/maturin/bin/maturin" build --locked --out="$3" "${@:4}"
+  (cd "$stage" && PATH=$rust/bin:$PATH "$tools/maturin" build --locked --out="$3" "${options[@]}")
+  # The release's programs for Linux are static, so they also run beside musl. maturin refuses that tag for a target with glibc.
+  [[ $2 != *-linux-* ]] || "$tools/wheel" tags --remove --platform-tag="+musllinux_1_1_${2%%-*}" "$3"/*.whl
+  unzip -p "$3"/*.whl "*/scripts/$1" >"$3/$1"
+  chmod 755 "$3/$1"
 )
 
 # debian_root ARCH OUTPUT.tar OPTION...: makes a Debian 12 system with apt, without manuals and translations.

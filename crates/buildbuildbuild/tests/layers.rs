@@ -105,7 +105,7 @@ const UNKNOWN_TO: [(&str, &[&str], &str); 10] = [
         &["bbb-disk", "bbb-sandbox", "bbb-web", "bbb-worker"],
         "clients also run on macOS",
     ),
-    ("bbb-portable", &["bbb-images", "bbb-input-layer", "bbb-sandbox"], "`bbb` also runs on macOS"),
+    ("bbb-portable", &["bbb-images", "bbb-input-layer"], "`bbb` also runs on macOS"),
     ("bbb-port", &["bbb-grpc", "bbb-store"], "HTTP caches and pages share the port"),
     (
         "bbb-tiers",

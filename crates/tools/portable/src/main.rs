@@ -29,6 +29,8 @@ enum CommandLine {
 }
 
 fn main() -> ExitCode {
+    #[cfg(target_os = "linux")]
+    bbb_sandbox::use_built_in_resolver();
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
