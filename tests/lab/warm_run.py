@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import os
+import resource
 import statistics
 import subprocess
 import tempfile
@@ -96,6 +97,41 @@ async def unchanged(node: Node, folder: Path, files: int) -> None:
     print(f"  as the next job             {summary(await as_next_jobs(node, checkout, call))}", flush=True)
 
 
+async def costs(node: Node, folder: Path, files: int) -> None:
+    """Prints CPU seconds, which depend less on what else the machine does."""
+    origin = Checkout(folder / "origin", node.url, binary=node.binary)
+    records = (f"M 644 inline {n // 2000}/{n // 20}/file-{n}.txt\ndata 1000\n{n:999}\n" for n in range(files))
+    commit = "commit refs/heads/main\ncommitter A <a@example.com> 0 +0000\ndata 0\nfrom refs/heads/main^0\n"
+    subprocess.run(["git", "fast-import", "--quiet"], input=commit + "".join(records), text=True, cwd=origin.folder, check=True)
+
+    def cpu_s() -> tuple[float, float]:
+        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return usage.ru_utime + usage.ru_stime, node.cpu_s()
+
+    async def measure(title: str, work: Awaitable[object]) -> None:
+        before = cpu_s()
+        await work
+        # The node measures the runner after the call, and the client trusts the time of a file only once it is some seconds old.
+        await asyncio.sleep(4)
+        here, there = (now - then for now, then in zip(cpu_s(), before, strict=True))
+        print(f"  {title:27} {here + there:6.2f} s  ({here:.2f} here, {there:.2f} on the node)", flush=True)
+
+    async def stored_bytes() -> int:
+        return int((await run("du", "-sb", node.cache)).stdout.split()[0])
+
+    print(f"CPU time of run -- true with {files:,} files of 1,000 bytes:")
+    first, second = (origin.clone(folder / name, "--no-checkout", job="1") for name in ("first", "second"))
+    await measure("git's own checkout", first.here("git reset -q --hard"))
+    await measure("the first call", first.run("true"))
+    await measure("unchanged", first.run("true"))
+    await second.here("git reset -q --hard; sleep 3")
+    await measure("from a new clone", second.run("true"))
+    before = await stored_bytes()
+    await second.here("echo edit >>0/0/file-0.txt; git -c user.name=A -c user.email=a@example.com -c gc.auto=0 commit -qam Edit")
+    await measure("after a commit of one line", second.run("true"))
+    print(f"  that commit has added {(await stored_bytes() - before) // 1000:,} kB to the node", flush=True)
+
+
 async def as_next_jobs(node: Node, checkout: Checkout, measure: Callable[[], Awaitable[float]]) -> list[float]:
     """Measures the first calls of jobs that take the runner over."""
     seconds = []
@@ -113,7 +149,7 @@ def summary(seconds: list[float]) -> str:
 async def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("binary", type=Path)
-    parser.add_argument("parts", nargs="*", default=["abseil", "unchanged"])
+    parser.add_argument("parts", nargs="*", default=["abseil", "unchanged", "costs"])
     parser.add_argument("--files", type=int, default=100_000)
     options = parser.parse_args()
     # Actions cannot be shown a folder below /tmp.
@@ -130,6 +166,8 @@ async def main() -> None:
             await abseil(node, folder, tools)
         if "unchanged" in options.parts:
             await unchanged(node, folder, options.files)
+        if "costs" in options.parts:
+            await costs(node, folder, options.files)
     finally:
         await node.stop()
         subprocess.run(["sh", "-c", 'find "$0" -type d -exec chmod u+w {} + && rm -rf "$0"', folder], check=True)

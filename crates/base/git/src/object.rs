@@ -41,6 +41,13 @@ impl ObjectFormat {
         hasher.finish()
     }
 
+    pub(crate) fn tree_id(self, content: &[u8]) -> ObjectId {
+        let mut hasher = self.hasher();
+        hasher.update(format!("tree {}\0", content.len()).as_bytes());
+        hasher.update(content);
+        ObjectId::of_digest(hasher.finish())
+    }
+
     const fn function(self) -> Function {
         match self {
             Self::Sha1 => Function::Sha1,

@@ -1,4 +1,4 @@
-//! Writes a pack of blobs and its index, as gitformat-pack(5) describes them. Nothing is
+//! Writes a pack of blobs or trees and its index, as gitformat-pack(5) describes them. Nothing is
 //! compressed, because a new runner waits for the pack.
 
 use std::io::{self, Write};
@@ -8,6 +8,7 @@ use flate2::{Compression, Crc, write::ZlibEncoder};
 
 use crate::{BlobHasher, ObjectFormat, ObjectId};
 
+const TREE_TYPE: u8 = 2;
 const BLOB_TYPE: u8 = 3;
 
 /// In the index, this bit marks a position in the table of offsets that need 64 bits.
@@ -19,8 +20,8 @@ pub struct PackWriter<W> {
     output: Output<W>,
     /// Reused, because a new one costs more than a small blob.
     encoder: ZlibEncoder<Vec<u8>>,
-    /// Each blob with its offset and its checksum.
-    blobs: Vec<(ObjectId, u64, u32)>,
+    /// Each object with its offset and its checksum.
+    objects: Vec<(ObjectId, u64, u32)>,
 }
 
 /// The file that belongs beside a pack.
@@ -35,7 +36,7 @@ struct Output<W> {
     file: W,
     hasher: Hasher,
     written_bytes: u64,
-    /// Of the current blob's bytes in the pack.
+    /// Of the current object's bytes in the pack.
     crc: Crc,
 }
 
@@ -46,7 +47,7 @@ struct BlobSink<'a, W> {
 }
 
 impl<W: Write> PackWriter<W> {
-    /// Begins a pack that will have `count` different blobs.
+    /// Begins a pack that will have `count` different objects.
     ///
     /// # Errors
     /// If `file` fails.
@@ -55,7 +56,7 @@ impl<W: Write> PackWriter<W> {
             Output { file, hasher: format.hasher(), written_bytes: 0, crc: Crc::new() };
         output.append(&[*b"PACK", 2u32.to_be_bytes(), count.to_be_bytes()].concat())?;
         let encoder = ZlibEncoder::new(Vec::new(), Compression::none());
-        Ok(Self { format, output, encoder, blobs: Vec::new() })
+        Ok(Self { format, output, encoder, objects: Vec::new() })
     }
 
     /// Adds the blob of `size_bytes` that `fill` writes.
@@ -69,13 +70,27 @@ impl<W: Write> PackWriter<W> {
     ) -> io::Result<ObjectId> {
         let offset = self.output.written_bytes;
         self.output.crc.reset();
-        self.output.append(&blob_header(size_bytes))?;
+        self.output.append(&header(BLOB_TYPE, size_bytes))?;
         let mut sink = BlobSink { hasher: BlobHasher::new(self.format, size_bytes), pack: self };
         fill(&mut sink)?;
         let id = sink.hasher.finish();
         self.output.append(&self.encoder.reset(Vec::new())?)?;
-        self.blobs.push((id, offset, self.output.crc.sum()));
+        self.objects.push((id, offset, self.output.crc.sum()));
         Ok(id)
+    }
+
+    /// Adds one of the [`IndexTrees`](crate::IndexTrees).
+    ///
+    /// # Errors
+    /// If the file fails.
+    pub fn add_tree(&mut self, id: ObjectId, content: &[u8]) -> io::Result<()> {
+        let offset = self.output.written_bytes;
+        self.output.crc.reset();
+        self.output.append(&header(TREE_TYPE, content.len() as u64))?;
+        self.encoder.write_all(content)?;
+        self.output.append(&self.encoder.reset(Vec::new())?)?;
+        self.objects.push((id, offset, self.output.crc.sum()));
+        Ok(())
     }
 
     /// Ends the pack.
@@ -83,18 +98,18 @@ impl<W: Write> PackWriter<W> {
     /// # Errors
     /// If the file fails.
     pub fn finish(self) -> io::Result<PackIndex> {
-        let Self { format, output: Output { mut file, hasher, .. }, mut blobs, .. } = self;
+        let Self { format, output: Output { mut file, hasher, .. }, mut objects, .. } = self;
         let checksum = ObjectId::of_digest(hasher.finish());
         file.write_all(checksum.as_bytes())?;
         file.flush()?;
-        blobs.sort_unstable();
+        objects.sort_unstable();
         let mut index = [*b"\xfftOc", 2u32.to_be_bytes()].concat();
-        let up_to = |byte| blobs.partition_point(|(id, ..)| id.as_bytes()[0] <= byte) as u32;
+        let up_to = |byte| objects.partition_point(|(id, ..)| id.as_bytes()[0] <= byte) as u32;
         index.extend((0..=u8::MAX).map(up_to).flat_map(u32::to_be_bytes));
-        index.extend(blobs.iter().flat_map(|(id, ..)| id.as_bytes()));
-        index.extend(blobs.iter().flat_map(|(.., crc)| crc.to_be_bytes()));
+        index.extend(objects.iter().flat_map(|(id, ..)| id.as_bytes()));
+        index.extend(objects.iter().flat_map(|(.., crc)| crc.to_be_bytes()));
         let mut large_offsets = Vec::new();
-        for (_, offset, _) in blobs {
+        for (_, offset, _) in objects {
             if offset < LARGE_OFFSET.into() {
                 index.extend((offset as u32).to_be_bytes());
             } else {
@@ -134,9 +149,9 @@ impl<W: Write> Write for BlobSink<'_, W> {
 
 /// The type and the four lowest bits of the size, and then seven more bits in each byte. The
 /// highest bit says that a byte follows.
-fn blob_header(size_bytes: u64) -> Vec<u8> {
+fn header(object_type: u8, size_bytes: u64) -> Vec<u8> {
     let mut header = Vec::new();
-    let (mut byte, mut rest) = (BLOB_TYPE << 4 | size_bytes as u8 & 0xf, size_bytes >> 4);
+    let (mut byte, mut rest) = (object_type << 4 | size_bytes as u8 & 0xf, size_bytes >> 4);
     while rest > 0 {
         header.push(byte | 0x80);
         byte = rest as u8 & 0x7f;

@@ -15,6 +15,7 @@ use bbb_store::{
 use futures::{StreamExt as _, stream};
 
 pub use self::upload::LocalBlob;
+pub(crate) use self::upload::MadeBlob;
 use crate::{
     connection::{Connection, RenewedCredential},
     stream_reader::{NotFound, StreamReader},

@@ -4,9 +4,11 @@
 //! in `checkout`. `listing` asks `git` for those, and `scan` hashes them. `repository` and
 //! `history` make the runner's git folders, `bazel` writes the `.bazelrc`, and `tree` uploads it
 //! all. `call` follows the command, `stdin` feeds it, and `outputs` fetches what it has made. `job`
-//! and `record` name the call.
+//! and `record` name the call. Small files travel in `bundles`, and `apply` brings changes back.
 
+mod apply;
 mod bazel;
+mod bundles;
 mod call;
 mod digests;
 mod git;
@@ -16,9 +18,11 @@ mod listing;
 mod memo;
 mod notices;
 mod outputs;
+mod platform;
 pub(crate) mod record;
 mod repository;
 mod scan;
+mod state_file;
 mod stdin;
 mod tree;
 
@@ -47,6 +51,7 @@ use prost::Message as _;
 
 pub use self::listing::any_git_listing;
 use self::{
+    apply::SentCheckout,
     bazel::BazelSetup,
     call::{Call, Ended, Exited},
     digests::KnownDigests,
@@ -57,7 +62,7 @@ use self::{
     record::CallRecord,
     scan::ScannedFiles,
     stdin::{InputLog, PipedInput},
-    tree::{InputTree, SentFiles},
+    tree::InputTree,
 };
 use crate::{ci_job, remote_cas::RemoteCas, server::ServerArgs, warn};
 
@@ -83,6 +88,9 @@ pub struct Args {
     /// else the worker's tools]
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
+    /// The runner's Arch, Pool or memory, like Arch=arm64 or memory=8GiB; repeatable
+    #[arg(long, value_name = "NAME=VALUE", value_parser = platform::parse)]
+    platform: Vec<(&'static str, String)>,
     /// Set a variable; without a value, pass on your own
     #[arg(long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
@@ -92,6 +100,9 @@ pub struct Args {
     /// Afterwards, fetch this file or folder to the same path here
     #[arg(long, value_name = "PATH", value_parser = parse_output)]
     output: Vec<String>,
+    /// Afterwards, make the command's changes in this checkout, apart from files that git ignores
+    #[arg(long)]
+    apply: bool,
     /// Take this file or folder over from an earlier job, as a cache; give it to a job's first call
     #[arg(long, value_name = "PATH", value_parser = parse_kept)]
     keep: Vec<String>,
@@ -148,15 +159,16 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     let known = KnownDigests::read(&checkout.git_folder, checkout.format);
     let listing = Listing::of(&checkout)?;
     let files = ScannedFiles::of(&checkout, &listing, known)?;
-    let setup = BazelSetup::of(&checkout, &files)?;
+    let setup = BazelSetup::of(&checkout, &files, args.chosen_properties())?;
+    let sent = SentCheckout { checkout: &checkout, listing: &listing, files: &files };
     let instance = args.instance.clone().map_or_else(|| setup.instance(), Ok)?;
     let origin = server.host_and_origin()?.1;
-    let bazelrc =
-        setup.bazelrc(&checkout, &origin, &instance, args.image().as_deref(), &args.command);
+    let bazelrc = setup.bazelrc(&checkout, &origin, &instance, &args.command);
     headers.extend(record.headers(&checkout, &origin)?);
     let mut generated = repository::git_files(&checkout, &listing, &files)?;
     generated.push((".bazelrc".into(), bazelrc.into()));
     generated.extend(setup.empty_helpers());
+    generated.extend(args.apply.then(|| sent.request()).transpose()?);
     let tree = InputTree::new(&checkout, &files, generated)?;
     let command = args.encoded_command(&checkout)?;
     let cas = RemoteCas { connection: server.connect().await?, instance };
@@ -183,10 +195,7 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
         Ended::Interrupted(signal) => Ok(128 + signal),
         Ended::TimedOut => args.explain_timeout(),
         Ended::Exited(exited) => {
-            let finish = async {
-                let sent = tree.files_at(&checkout.working_directory(), &args.output)?;
-                args.finish(&cas, &exited, (sent, earlier_outputs)).await
-            };
+            let finish = args.finish(&cas, &exited, sent, earlier_outputs);
             call::or_report_failure(&cas.connection, &exited.operation, finish.await).await
         }
     }
@@ -198,6 +207,11 @@ impl Args {
         let image = self.image.as_deref()?;
         let needs_scheme = image != "none" && !image.starts_with(IMAGE_SCHEME);
         Some(format!("{}{image}", if needs_scheme { IMAGE_SCHEME } else { "" }))
+    }
+
+    /// Those of `--platform` and `--image`.
+    fn chosen_properties(&self) -> BTreeMap<&'static str, String> {
+        self.platform.iter().cloned().chain(self.image().map(|image| (IMAGE, image))).collect()
     }
 
     /// The headers with the values of `--secret`.
@@ -237,6 +251,8 @@ impl Args {
             value,
         };
         let mut output_paths = self.output.clone();
+        output_paths
+            .extend(self.apply.then(|| apply::output_paths(checkout)).into_iter().flatten());
         output_paths.sort();
         output_paths.dedup();
         let command = reapi::Command {
@@ -264,7 +280,6 @@ impl Args {
         properties.extend(job.previous_call().map(|id| (PREVIOUS_CALL, id)));
         properties.extend(job.is_ci.then(|| (KEEPS_EDITS, "true".to_owned())));
         properties.extend(input_log.map(|log| (STDIN_LOG, log.name.clone())));
-        properties.extend(self.image().map(|image| (IMAGE, image)));
         properties.extend(self.fresh.then(|| (FRESH, "true".to_owned())));
         properties.extend((!self.secret.is_empty()).then(|| (SECRET_NAMES, self.secret.join(","))));
         let own_home = env::var("HOME").unwrap_or_default();
@@ -302,21 +317,28 @@ impl Args {
             self.timeout.is_some(),
             "the command was interrupted after the cluster's --max_action_timeout"
         );
-        warn("the command was interrupted after its --timeout");
+        let unapplied = if self.apply { ", and nothing was applied" } else { "" };
+        warn(&format!("the command was interrupted after its --timeout{unapplied}"));
         Ok(TIMED_OUT)
     }
 
-    /// Fetches the outputs, and explains a failure. Returns the exit code.
+    /// Applies the changes, fetches the outputs, and explains a failure. Returns the exit code.
     async fn finish(
         &self,
         cas: &RemoteCas,
         Exited { result, message, .. }: &Exited,
-        before: (SentFiles, EarlierFiles),
+        sent: SentCheckout<'_>,
+        earlier: EarlierFiles,
     ) -> anyhow::Result<i32> {
+        let mut problems = Vec::new();
+        if self.apply {
+            problems = sent.apply(cas, result).await.context("cannot apply the changes")?;
+        }
+        let before = (sent.files.at(&self.output), earlier);
         let NotFetched { missing, edited } = outputs::fetch(cas, result, &self.output, before)
             .await
             .context("cannot fetch --output")?;
-        if result.exit_code != 0 || !missing.is_empty() {
+        if result.exit_code != 0 || !missing.is_empty() || !problems.is_empty() {
             message.lines().for_each(warn);
         }
         let is_bazel = self.command.first().is_some_and(|it| it == "bazel" || it == "bazelisk");
@@ -335,7 +357,7 @@ impl Args {
                 Printable(path)
             )
         });
-        let problems = Vec::from_iter(missing.chain(edited));
+        problems.extend(missing.chain(edited));
         anyhow::ensure!(problems.is_empty() || result.exit_code != 0, problems.join("\n"));
         problems.iter().for_each(|text| warn(text));
         Ok(result.exit_code)

@@ -7,6 +7,7 @@ use bbb_access::{Caller, Rights};
 use bbb_digest::{Digest, Function};
 use bbb_platform::{
     ActionOptions,
+    names::{ARCH, POOL},
     run::{CHECKOUT_HEADER, CallOptions, REPOSITORY},
 };
 use bbb_scheduler::{CallGrant, Restrictions, Submission, SubmissionKind};
@@ -78,11 +79,14 @@ fn runner_keys(
     let Restrictions { scope, shares, no_network, may_run_containers } =
         &submission.key.restrictions;
     let has_job = !call.job.is_empty();
+    let platform = submission.requirement.iter().filter(|(name, _)| [ARCH, POOL].contains(name));
     let caller = Fields::default()
         .with([identity, submission.key.instance.as_str(), &call.repository])
         .with([rights.joined(",")])
         .with(scope.as_deref())
         .with(image)
+        .with(platform.flat_map(|(name, value)| [name, value]))
+        .with([submission.demand.memory_bytes.to_be_bytes()])
         .with([[*shares, *no_network, *may_run_containers, has_job].map(u8::from)])
         .with([submission.trust_epoch.to_be_bytes()]);
     // A daemon or a file can keep a secret, so a runner passes to another job only if that has the
@@ -179,12 +183,16 @@ mod tests {
         ];
         let elsewhere = CallOptions { repository: "app".into(), ..call.clone() };
         owners.push(owner(ann, &elsewhere, None));
-        let changes: [fn(&mut Submission); 5] = [
+        let changes: [fn(&mut Submission); 9] = [
             |it| it.key.instance = "ci".parse().unwrap(),
             |it| it.key.restrictions.scope = Some("pr".into()),
             |it| it.key.restrictions.shares = true,
             |it| it.key.restrictions.no_network = true,
             |it| it.trust_epoch = 1,
+            |it| it.requirement = it.requirement.with([(ARCH, "arm64")]),
+            |it| it.requirement = it.requirement.with([(POOL, "large")]),
+            |it| it.requirement = it.requirement.with([(POOL, "small")]),
+            |it| it.demand.memory_bytes = 1 << 30,
         ];
         for change in changes {
             let mut changed = plain.clone();

@@ -195,7 +195,7 @@ fn warm_checkout(terminal: &mut Terminal) {
     terminal.write(".gitignore", "*");
     terminal.run(
         "run --image=none --instance=other --fresh --env=SAID=hello --secret=PID --output=said \
-         --keep=build --timeout=10m -- sh -c 'echo $SAID ${#PID} >said' && cat said",
+         --platform=Pool=default --apply --keep=build --timeout=10m -- sh -c 'echo $SAID ${#PID} >said' && cat said",
         &format!("hello {}", terminal.node.id().to_string().len()),
     );
 }

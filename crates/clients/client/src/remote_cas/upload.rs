@@ -1,9 +1,10 @@
 //! The upload of one blob by `ByteStream.Write`, for blobs that are too large for a batch.
 
 use std::{
-    future,
+    fmt, future, io,
     path::PathBuf,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -29,6 +30,17 @@ pub enum LocalBlob {
     Bytes(Bytes),
     /// A regular file.
     File(PathBuf),
+    /// Made when it is needed.
+    Made(Arc<dyn MadeBlob>),
+}
+
+/// Content that is made from local files.
+pub trait MadeBlob: fmt::Debug + Send + Sync {
+    /// Makes the content. It may block.
+    ///
+    /// # Errors
+    /// If a file cannot be read.
+    fn make(&self) -> io::Result<Vec<u8>>;
 }
 
 impl LocalBlob {
@@ -46,6 +58,12 @@ impl LocalBlob {
     async fn open(&self, digest: Digest) -> anyhow::Result<SourceContent> {
         match self {
             Self::Bytes(bytes) => Ok(SourceContent::Bytes(bytes.clone())),
+            Self::Made(blob) => {
+                let blob = Arc::clone(blob);
+                Ok(SourceContent::Bytes(
+                    bbb_sync::spawn_blocking(move || blob.make()).await??.into(),
+                ))
+            }
             Self::File(path) => {
                 let source = open_as_source(digest, path.clone()).await;
                 Ok(source.with_context(|| format!("cannot read {}", path.display()))?.content)

@@ -46,17 +46,25 @@ const EMPTY_HELPER_NAME: &str = ".bbb-no-credential";
 /// The properties of `setup`'s platform that choose the runner's image and worker.
 const INHERITED_PROPERTIES: [&str; 3] = [IMAGE, POOL, ARCH];
 
+type Properties = BTreeMap<&'static str, String>;
+
 /// What the workspace's sent files say about remote builds.
 pub(super) struct BazelSetup {
     lines: Vec<BazelrcLine>,
     /// The config that `setup` has written.
     config: Option<String>,
-    pub(super) properties: BTreeMap<&'static str, String>,
+    /// Those of the runner.
+    pub(super) properties: Properties,
 }
 
 impl BazelSetup {
-    /// Reads what the runner's Bazel will read, and names each file that it will miss.
-    pub(super) fn of(checkout: &Checkout, files: &ScannedFiles<'_>) -> anyhow::Result<Self> {
+    /// Reads what the runner's Bazel will read, and names each file that it will miss. `chosen` are
+    /// the properties that the caller has named, which win over those of `setup`.
+    pub(super) fn of(
+        checkout: &Checkout,
+        files: &ScannedFiles<'_>,
+        chosen: Properties,
+    ) -> anyhow::Result<Self> {
         let here = env::current_dir()?;
         let root = root_around(&here).unwrap_or(&here);
         let is_sent = |path: &Path| {
@@ -87,7 +95,9 @@ impl BazelSetup {
             let properties = properties_in(&read("BUILD.bazel").or_else(|| read("BUILD"))?);
             properties.contains_key(IMAGE).then(|| (line.config.clone(), properties))
         };
-        let (config, properties) = lines.iter().find_map(with_image).unwrap_or_default();
+        let (config, mut properties) =
+            choose(lines.iter().filter_map(with_image).collect(), &chosen)?;
+        properties.extend(chosen);
         Ok(Self { lines, config, properties })
     }
 
@@ -97,14 +107,12 @@ impl BazelSetup {
         name.parse().context("the --remote_instance_name of .bazelrc")
     }
 
-    /// The lines for a call of `command`, in the `image` that the caller has named. Browsers reach
-    /// the cluster at `origin`.
+    /// The lines for a call of `command`. Browsers reach the cluster at `origin`.
     pub(super) fn bazelrc(
         &self,
         checkout: &Checkout,
         origin: &str,
         instance: &InstanceName,
-        image: Option<&str>,
         command: &[String],
     ) -> String {
         let server = format!("grpc://127.0.0.1:{CLUSTER_PORT}");
@@ -125,23 +133,21 @@ impl BazelSetup {
             build.extend(value.map(|value| quoted(&format!("--build_metadata={name}={value}"))));
         }
         build.extend((!options.is_set("jobs")).then(|| "--jobs=200".to_owned()));
-        match (&self.config, image) {
+        if let Some(config) = &self.config {
+            let flag = format!("--config={config}");
             // Bazel warns of a config that it gets twice.
-            (Some(config), _) if !command.contains(&format!("--config={config}")) => {
-                build.extend(
-                    (!self.always_applies(config)).then(|| quoted(&format!("--config={config}"))),
-                );
-            }
-            // Bazel detects the runner's compiler, so its actions need the same image.
-            (None, Some(image))
-                if !options
-                    .all("remote_default_exec_properties")
-                    .iter()
-                    .any(|it| it.starts_with(IMAGE)) =>
+            let is_given = command.contains(&flag) || self.always_applies(config);
+            build.extend((!is_given).then(|| quoted(&flag)));
+        } else {
+            // Bazel detects the runner's compiler, so its actions need the same image and processor.
+            let own = options.all("remote_default_exec_properties");
+            for name in
+                [IMAGE, ARCH].into_iter().filter(|name| !own.iter().any(|it| it.starts_with(name)))
             {
-                build.push(quoted(&format!("--remote_default_exec_properties={IMAGE}={image}")));
+                let flag =
+                    |value| quoted(&format!("--remote_default_exec_properties={name}={value}"));
+                build.extend(self.properties.get(name).map(flag));
             }
-            _ => {}
         }
         let [remote_instance, bes_instance] =
             ["remote", "bes"].map(|kind| quoted(&format!("--{kind}_instance_name={instance}")));
@@ -202,8 +208,27 @@ impl BazelSetup {
     }
 }
 
+/// The first of the `configs` of `setup` for the architecture that the caller has chosen.
+fn choose(
+    configs: Vec<(Option<String>, Properties)>,
+    chosen: &Properties,
+) -> anyhow::Result<(Option<String>, Properties)> {
+    let has_configs = !configs.is_empty();
+    let fits = |(_, of_config): &(_, Properties)| {
+        let both = of_config.get(ARCH).zip(chosen.get(ARCH));
+        both.is_none_or(|(has, wanted)| bbb_platform::satisfies((ARCH, has), (ARCH, wanted)))
+    };
+    let found = configs.into_iter().find(fits);
+    anyhow::ensure!(
+        found.is_some() || !has_configs || chosen.contains_key(IMAGE),
+        "the image of `setup bazel` is for another architecture than --platform names; add a \
+         config for that one with `setup bazel`, or give --image"
+    );
+    Ok(found.unwrap_or_default())
+}
+
 /// The inherited properties of the first platform in a BUILD file.
-fn properties_in(build_file: &str) -> BTreeMap<&'static str, String> {
+fn properties_in(build_file: &str) -> Properties {
     let file = Starlark::new(build_file);
     let value = |name| {
         let mut strings = file.calls("platform").next()?.strings();
@@ -218,6 +243,19 @@ mod tests {
 
     use super::*;
     use crate::setup::starlark::dict;
+
+    #[test]
+    fn the_chosen_architecture_chooses_the_config() {
+        let config = |arch: &str| (Some(arch.to_owned()), Properties::from([(ARCH, arch.into())]));
+        let of = |chosen: &[(&'static str, &str)]| {
+            let chosen = chosen.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
+            choose(vec![config("amd64"), config("arm64")], &chosen).ok().map(|(name, _)| name)
+        };
+        assert_eq!(of(&[]), Some(Some("amd64".into())));
+        assert_eq!(of(&[(ARCH, "aarch64")]), Some(Some("arm64".into())));
+        assert_eq!(of(&[(ARCH, "riscv64")]), None);
+        assert_eq!(of(&[(ARCH, "riscv64"), (IMAGE, "none")]), Some(None));
+    }
 
     proptest! {
         #[test]

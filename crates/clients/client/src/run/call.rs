@@ -70,7 +70,7 @@ const MAY_HAVE_RUN: &str = "lost the call, whose command may have run";
 /// A call that is ready to be sent.
 pub(super) struct Call<'a> {
     pub(super) cas: &'a RemoteCas,
-    pub(super) tree: &'a InputTree,
+    pub(super) tree: &'a InputTree<'a>,
     /// The encoded `Action` and `Command`.
     pub(super) action: Vec<u8>,
     pub(super) command: Vec<u8>,

@@ -3,14 +3,15 @@
 
 use std::{
     fs,
-    io::Write as _,
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_git::{ObjectFormat, ObjectId};
+use bbb_git::{Member, ObjectFormat, ObjectId};
 use rustix::fs::Stat;
+
+use super::state_file;
 
 /// The name in the checkout's git folder.
 const FILE_NAME: &str = "bbb-digests-v2";
@@ -63,6 +64,22 @@ impl Stamp {
         bytes.copy_from_slice(fields.map(|field| (field as u64).to_be_bytes()).as_flattened());
         Self { bytes, size_bytes: stat.st_size.cast_unsigned(), changed_at_seconds: stat.st_ctime }
     }
+
+    /// The stamp of a bundle, which changes with the line or the stamp of any member.
+    pub(super) fn of_bundle<'a>(members: impl Iterator<Item = (Member<'a>, &'a Self)>) -> Self {
+        let (mut text, mut size_bytes, mut changed_at_seconds) = (Vec::new(), 0, i64::MIN);
+        for (member, stamp) in members {
+            let start = text.len();
+            member.write_line(&mut text);
+            size_bytes += (text.len() - start) as u64 + member.size_bytes;
+            text.extend(stamp.bytes);
+            changed_at_seconds = changed_at_seconds.max(stamp.changed_at_seconds);
+        }
+        // No file has a `ctime` with so many nanoseconds.
+        let mut bytes = [u8::MAX; STAMP_BYTES];
+        bytes[..HASH_BYTES].copy_from_slice(Digest::of(Function::Sha256, &text).hash());
+        Self { bytes, size_bytes, changed_at_seconds }
+    }
 }
 
 impl KnownDigests {
@@ -95,14 +112,7 @@ impl KnownDigests {
     /// Keeps only these records. A failure costs the next call some time, and nothing else.
     pub(super) fn replace(self, mut records: Vec<Record>) {
         records.sort_unstable();
-        let write = || {
-            let mut file = tempfile::NamedTempFile::new_in(self.path.parent()?).ok()?;
-            file.write_all(records.as_flattened())
-                .and_then(|()| file.as_file().sync_data())
-                .ok()?;
-            file.persist(&self.path).ok()
-        };
-        write();
+        let _read_only = state_file::replace_synced(&self.path, records.as_flattened());
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::{
     env,
-    io::Write as _,
+    io::{self, Write as _},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Child, Command, Output, Stdio},
     thread,
 };
 
@@ -28,7 +28,7 @@ pub(super) struct Checkout {
     /// The git folder that all worktrees of the repository share.
     pub(super) common_folder: PathBuf,
     /// The current folder, relative to `root`.
-    subfolder: String,
+    pub(super) subfolder: String,
     pub(super) format: ObjectFormat,
     /// `None` before the first commit.
     pub(super) commit: Option<String>,
@@ -135,13 +135,7 @@ impl RunningGit {
 
     /// Waits for what it prints.
     pub(super) fn output(self) -> anyhow::Result<Vec<u8>> {
-        let output = self.0.wait_with_output()?;
-        anyhow::ensure!(
-            output.status.success(),
-            "git: {}",
-            String::from_utf8_lossy(&output.stderr).trim()
-        );
-        Ok(output.stdout)
+        stdout_if_passed(self.0.wait_with_output()?)
     }
 
     pub(super) fn text(self) -> anyhow::Result<String> {
@@ -149,13 +143,29 @@ impl RunningGit {
     }
 
     /// Like [`Self::output`], with one of `lines` after another as its stdin.
-    pub(super) fn output_for(mut self, lines: &[impl AsRef<str>]) -> anyhow::Result<Vec<u8>> {
+    pub(super) fn output_for(self, lines: &[impl AsRef<str>]) -> anyhow::Result<Vec<u8>> {
         let input = String::from_iter(lines.iter().flat_map(|line| [line.as_ref(), "\n"]));
+        stdout_if_passed(self.feed(&input)?)
+    }
+
+    /// Like [`Self::output`], for a git that searches `input`, and exits with 1 if it finds nothing.
+    pub(super) fn matches_in(self, input: &str) -> anyhow::Result<Vec<u8>> {
+        let output = self.feed(input)?;
+        if output.status.code() == Some(1) { Ok(Vec::new()) } else { stdout_if_passed(output) }
+    }
+
+    fn feed(mut self, input: &str) -> io::Result<Output> {
         let stdin = self.0.stdin.take();
         thread::scope(|scope| {
             // If git does not read it all, its exit code says why.
             scope.spawn(|| stdin.map(|mut stdin| stdin.write_all(input.as_bytes())));
-            self.output()
+            self.0.wait_with_output()
         })
     }
+}
+
+fn stdout_if_passed(output: Output) -> anyhow::Result<Vec<u8>> {
+    let message = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "git: {}", message.trim());
+    Ok(output.stdout)
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_git::{ObjectId, mode};
+use bbb_git::{IndexTrees, ObjectId, mode};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -169,19 +169,23 @@ impl<'a> History<'a> {
         Ok(listed.lines().map(first_word).map(str::to_owned).collect())
     }
 
-    /// The trees of the snapshots, and those of their blobs that the index does not bring.
+    /// Those trees and blobs of the snapshots that the index does not bring.
     fn snapshot_objects(
         &self,
         listed: &ListedRepository,
         withheld: &BTreeSet<String>,
     ) -> anyhow::Result<Vec<String>> {
-        let mut in_index = HashSet::new();
+        let (mut in_index, mut trees) = (HashSet::new(), IndexTrees::new(self.checkout.format));
         for entry in listed.tracked() {
             let entry = entry?;
             if !entry.flags.skips_worktree && entry.mode != mode::SUBMODULE {
                 in_index.insert(entry.object);
             }
+            if entry.flags.stage == 0 {
+                trees.add(entry.path, entry.mode, entry.object);
+            }
         }
+        in_index.extend(trees.finish().into_iter().map(|(id, _)| id));
         let all = self.list_objects("--no-walk", &Vec::from_iter(self.plan.snapshots.clone()))?;
         let named = Vec::from_iter(all.lines().filter_map(|line| line.split_once(' ')));
         // An earlier commit may have had a folder of `init`.

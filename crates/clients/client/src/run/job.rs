@@ -3,13 +3,13 @@
 
 use std::{
     fs,
-    io::Write as _,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use bbb_digest::{Digest, Function};
 
+use super::state_file;
 use crate::ci_job;
 
 /// Holds a random number, which tells apart two containers that look the same.
@@ -49,8 +49,9 @@ impl Job {
     /// Makes `call` the next one's [`Self::previous_call`]. In a read-only git folder, the next
     /// call counts as the job's first.
     pub(super) fn remember(&self, call: &str) {
-        let file = temporary_file(&self.git_folder, format!("{} {call}", self.id).as_bytes());
-        file.map(|file| file.persist(self.git_folder.join(LATEST_CALL_FILE)));
+        let text = format!("{} {call}", self.id);
+        let _read_only =
+            state_file::replace(&self.git_folder.join(LATEST_CALL_FILE), text.as_bytes());
     }
 }
 
@@ -60,8 +61,7 @@ fn checkout_id(git_folder: &Path) -> String {
     let path = git_folder.join(CHECKOUT_FILE);
     if !path.exists() {
         // Of two first calls, both read the file that was written first.
-        let file = temporary_file(git_folder, &rand::random::<[u8; 16]>());
-        file.map(|file| file.persist_noclobber(&path));
+        let _exists = state_file::create(&path, &rand::random::<[u8; 16]>());
     }
     let place = git_folder.metadata().map(|it| [it.dev(), it.ino()]).unwrap_or_default();
     let parts = [
@@ -72,11 +72,6 @@ fn checkout_id(git_folder: &Path) -> String {
     ]
     .concat();
     hash(&parts)
-}
-
-fn temporary_file(folder: &Path, bytes: &[u8]) -> Option<tempfile::NamedTempFile> {
-    let mut file = tempfile::NamedTempFile::new_in(folder).ok()?;
-    file.write_all(bytes).ok().map(|()| file)
 }
 
 fn hash(bytes: &[u8]) -> String {

@@ -4,12 +4,14 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read as _, Write as _},
+    io::{self, Read as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
 use bbb_digest::{Function, Hasher};
+
+use super::state_file;
 
 const FOLDER_NAME: &str = "bbb-memo-v1";
 
@@ -40,11 +42,7 @@ impl Memo {
 
     fn add(&self, path: &Path, value: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.0)?;
-        let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
-        file.write_all(value)?;
-        file.as_file().sync_data()?;
-        file.persist(path)?;
-        Ok(())
+        state_file::replace_synced(path, value)
     }
 
     /// Removes the values that no call has used lately.

@@ -1,6 +1,6 @@
 //! Says which files are sent although git does not track them, and which folders stay here.
 
-use std::{collections::HashSet, fs};
+use std::{borrow::Borrow, collections::HashSet, fs};
 
 use bbb_action_diff::Printable;
 
@@ -22,11 +22,16 @@ pub(super) fn name_files(checkout: &Checkout, listing: &Listing) {
     let untracked = listing.untracked.iter().map(String::as_str);
     let new = Vec::from_iter(untracked.filter(|path| !earlier.contains(path)));
     if !new.is_empty() {
-        let (named, others) = new.split_at(new.len().min(MAX_NAMED));
-        let mut text = format!("sending untracked files: {}", Printable(&named.join(", ")));
-        text.extend((!others.is_empty()).then(|| format!(" and {} more", others.len())));
-        warn(&text);
+        warn(&format!("sending untracked files: {}", some_of(&new)));
     }
+}
+
+/// The first of `paths`, and the number of the others.
+pub(super) fn some_of(paths: &[impl Borrow<str>]) -> String {
+    let (named, others) = paths.split_at(paths.len().min(MAX_NAMED));
+    let mut text = Printable(&named.join(", ")).to_string();
+    text.extend((!others.is_empty()).then(|| format!(" and {} more", others.len())));
+    text
 }
 
 /// Call it once the files are sent. After a failure, the next call names them again.

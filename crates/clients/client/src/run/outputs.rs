@@ -16,7 +16,7 @@ use bbb_digest::{Digest, Function};
 use bbb_reapi::proto::reapi;
 use bbb_store::HashedFile;
 
-use super::{digests::Stamp, tree::SentFiles};
+use super::{digests::Stamp, scan::SentFiles};
 use crate::{
     destination::{Destination, ModeAndMtime, cannot_write},
     progress::Progress,

@@ -15,7 +15,7 @@ use bbb_sync::lock;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
-use super::{OWN_FAILURE, git::Checkout, job::Job};
+use super::{OWN_FAILURE, git::Checkout, job::Job, state_file};
 use crate::{ci_job, warn};
 
 /// Holds a [`LocalCall`] as JSON. One that cannot be read counts as absent.
@@ -131,12 +131,8 @@ impl State {
     fn save(&mut self) {
         let Some(path) = &self.file else { return };
         self.call.latest_ms = Timestamp::now().0 / 1000;
-        let write = || {
-            let file = tempfile::NamedTempFile::new_in(path.parent()?).ok()?;
-            fs::write(&file, serde_json::to_vec(&self.call).ok()?).ok()?;
-            file.persist(path).ok()
-        };
-        if write().is_none() {
+        let json = serde_json::to_vec(&self.call).ok();
+        if json.is_none_or(|json| state_file::replace(path, &json).is_err()) {
             let _read_only = fs::remove_file(path);
         }
     }

@@ -1,18 +1,14 @@
 //! Turns the scanned files into the input tree of a call, and uploads what the node lacks.
 
-use std::{
-    collections::{BTreeMap, HashMap, HashSet},
-    path::{Path, PathBuf},
-};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
-use bbb_reapi::{Directory, ToProto as _, proto::reapi};
+use bbb_reapi::{ToProto as _, proto::reapi};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::{
-    CHECKOUT,
     git::Checkout,
     scan::{ScannedFiles, file_node, split},
 };
@@ -24,59 +20,40 @@ use crate::{
 const NOT_SENT: &str = "cannot send the files, so the command has not started";
 
 /// The input tree of a call.
-pub(super) struct InputTree {
+pub(super) struct InputTree<'a> {
     pub(super) root: Digest,
-    checkout_root: PathBuf,
+    files: &'a ScannedFiles<'a>,
     /// Each encoded `Directory`, with its path in the input root.
     directories: Vec<(String, Digest, Bytes)>,
-    /// The content of the files that are not in the checkout.
-    generated: HashMap<Digest, LocalBlob>,
+    /// The content of the files that are not in the checkout, by their folders.
+    generated: HashMap<String, Vec<(Digest, LocalBlob)>>,
 }
 
-/// The digest of each file, and whether it is executable.
-pub(super) type SentFiles = HashMap<PathBuf, (Digest, bool)>;
-
-impl InputTree {
+impl<'a> InputTree<'a> {
     /// The tree of `files`, with the `generated` ones at their paths in the input root. Those that
     /// are scripts are executable.
     pub(super) fn new(
         checkout: &Checkout,
-        files: &ScannedFiles<'_>,
+        files: &'a ScannedFiles<'a>,
         generated: Vec<(String, Vec<u8>)>,
     ) -> anyhow::Result<Self> {
-        let mut directories = files.directories()?;
+        let mut directories = files.directories();
         directories.entry(checkout.working_directory()).or_default();
-        let mut blobs = HashMap::new();
+        let mut blobs = HashMap::<_, Vec<_>>::new();
         for (path, bytes) in generated {
             let (parent, name) = split(&path);
             let digest = Digest::of(Function::Sha256, &bytes);
             let files = &mut directories.entry(parent.to_owned()).or_default().files;
             files.push(file_node(name, digest, bytes.starts_with(b"#!")));
             files.sort_by(|left, right| left.name.cmp(&right.name));
-            blobs.insert(digest, LocalBlob::Bytes(bytes.into()));
+            blobs
+                .entry(parent.to_owned())
+                .or_default()
+                .push((digest, LocalBlob::Bytes(bytes.into())));
         }
         let directories = encode(directories);
         let (_, digest, _) = directories.last().context("the tree has no root")?;
-        Ok(Self {
-            root: *digest,
-            checkout_root: checkout.root.clone(),
-            directories,
-            generated: blobs,
-        })
-    }
-
-    /// The files at or below `paths`, which are relative to `folder` of the input root.
-    pub(super) fn files_at(&self, folder: &str, paths: &[String]) -> anyhow::Result<SentFiles> {
-        let mut files = SentFiles::new();
-        for (path, _, bytes) in &self.directories {
-            let Ok(path) = Path::new(path).strip_prefix(folder) else { continue };
-            if paths.iter().any(|it| path.starts_with(it) || Path::new(it).parent() == Some(path)) {
-                for file in Directory::decode(Function::Sha256, bytes)?.files {
-                    files.insert(path.join(file.name.as_str()), (file.digest, file.is_executable));
-                }
-            }
-        }
-        Ok(files)
+        Ok(Self { root: *digest, files, directories, generated: blobs })
     }
 
     /// Uploads `blobs` and the tree. With `trusts_directories`, the node is taken to have the files
@@ -94,17 +71,8 @@ impl InputTree {
         let wanted = HashSet::<_>::from_iter(wanted);
         for (path, digest, bytes) in self.directories.iter().filter(|it| wanted.contains(&it.1)) {
             blobs.insert(*digest, LocalBlob::Bytes(bytes.clone()));
-            let folder = self
-                .checkout_root
-                .join(Path::new(path).strip_prefix(CHECKOUT).unwrap_or(Path::new("")));
-            for file in reapi::Directory::decode(&**bytes)?.files {
-                let digest = bbb_reapi::digest(Function::Sha256, &file.digest.unwrap_or_default())?;
-                let blob = self.generated.get(&digest).cloned();
-                blobs.insert(
-                    digest,
-                    blob.unwrap_or_else(|| LocalBlob::File(folder.join(file.name))),
-                );
-            }
+            blobs.extend(self.files.blobs_in(path));
+            blobs.extend(self.generated.get(path).into_iter().flatten().cloned());
         }
         cas.upload(&blobs, &Progress::new("Sending")).await.context(NOT_SENT)
     }

@@ -4,9 +4,11 @@
 //! This file has the background work, which ends idle runners when they expire, take too much or
 //! lose their caller. `pool` decides which runner a call gets. `runner` is one `sandbox` with its
 //! folder, `call` takes it through one `command`, and `caches` lists what passes to the next job.
+//! `changes` serves `--apply`.
 
 mod caches;
 mod call;
+mod changes;
 mod command;
 mod pool;
 mod runner;

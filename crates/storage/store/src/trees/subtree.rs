@@ -123,6 +123,13 @@ impl Subtree {
         Arc::new(Self::new(digest, directory.into(), below, unlisted, Reservation::default()))
     }
 
+    /// The tree that this one stands for, with `directory` and the subdirectories `below` in its
+    /// order. It keeps this digest, and is in no store.
+    pub fn expanded(&self, directory: Arc<Directory>, below: Box<[Arc<Self>]>) -> Arc<Self> {
+        let unlisted = IndexRef { instance: self.instance().clone(), index: Weak::new() };
+        Arc::new(Self::new(self.digest, directory, below, unlisted, Reservation::default()))
+    }
+
     /// The statistics of the whole subtree.
     pub fn totals(&self) -> Totals {
         self.totals

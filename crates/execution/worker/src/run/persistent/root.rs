@@ -4,6 +4,7 @@
 //!
 //! A runner of the subcommand `run` has such a folder too, as a part of its `checkout`. In there,
 //! `git` completes the repositories, and `leftovers` removes what an earlier job has made.
+//! `bundles` unpacks the small files of a call, and `changes` finds what its command has changed.
 //!
 //! The tool is suspended meanwhile, but it could set a timer that sends it `SIGCONT`, so safety
 //! does not rest on the suspension:
@@ -14,6 +15,8 @@
 //!
 //! After an error the folder must not be used again. All functions block.
 
+mod bundles;
+pub(in crate::run) mod changes;
 pub(in crate::run) mod checkout;
 mod git;
 mod inputs;

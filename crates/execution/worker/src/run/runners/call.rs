@@ -118,6 +118,10 @@ impl Call {
             if !sender.is_closed() {
                 causes.extend(self.copy_outputs(&busy).await.err().map(|it| with_causes(&it)));
             }
+            // The client applies nothing of a command that was interrupted.
+            if !sender.is_closed() && !exit.timed_out && own_failure.is_none() {
+                causes.extend(self.copy_changes(&busy).await.err().map(|it| with_causes(&it)));
+            }
             self.release(entry, busy).await;
         }
         self.prepared.notes.extend(causes.into_iter().map(Note::Cause));

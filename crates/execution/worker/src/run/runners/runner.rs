@@ -229,7 +229,11 @@ fn rest_of_second(time: SystemTime) -> Duration {
     }
 }
 
-async fn copy_blob(cas: &dyn Cas, digest: Digest, file: &mut dyn Write) -> io::Result<()> {
+pub(super) async fn copy_blob(
+    cas: &dyn Cas,
+    digest: Digest,
+    file: &mut dyn Write,
+) -> io::Result<()> {
     if digest.is_empty() {
         return Ok(());
     }

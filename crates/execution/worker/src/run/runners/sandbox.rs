@@ -28,6 +28,7 @@ use crate::{
     run::{
         SANDBOX_GRACE,
         persistent::root::leftovers::{KeptPaths, Sweep, unkept_paths},
+        sandbox_config::action_limits,
     },
 };
 
@@ -51,7 +52,7 @@ struct Guard {
 }
 
 impl RunnerSandbox {
-    /// Starts a sandbox in `folder`, with the image, the user and the network of `call`.
+    /// Starts a sandbox in `folder`, with the image, the user, the network and the memory of `call`.
     pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
         const WHAT: &str = "start a runner";
         let Call { runners, prepared, options, .. } = call;
@@ -64,7 +65,11 @@ impl RunnerSandbox {
             mount_point: HOME.into(),
             network: prepared.network,
             loopback_port: Some(LoopbackPort { number: CLUSTER_PORT, listener: sender }),
-            limits: runners.settings.limits,
+            limits: action_limits(
+                runners.settings.limits,
+                &prepared.loaded.options,
+                runners.sandbox.features().limits,
+            ),
             guard: Some(Arc::new(Guard {
                 _folder: Arc::clone(folder),
                 _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),

@@ -16,6 +16,8 @@ use bbb_store::Subtree;
 
 use super::{
     CopiedOutputs, PersistentRoot,
+    bundles::Bundles,
+    changes::{self, ChangesTarget},
     git::{GitFiles, GitUpdate},
     inputs::InputSync,
     leftovers::{Keep, KeptPaths, Sweep},
@@ -31,6 +33,7 @@ pub(in crate::run) type ReadBlob<'a> = dyn Fn(Digest, &mut dyn Write) -> io::Res
 pub(in crate::run) struct RunnerFiles {
     root: PersistentRoot,
     git: GitFiles,
+    bundles: Bundles,
     /// The owner of the files, as the commands see it.
     user: User,
 }
@@ -48,7 +51,12 @@ pub(in crate::run) enum EarlierChanges {
 impl RunnerFiles {
     /// The empty exec root in `folder`.
     pub(in crate::run) fn new(folder: SharedFolder, user: User) -> Self {
-        Self { root: PersistentRoot::new(folder, None), git: GitFiles::default(), user }
+        Self {
+            root: PersistentRoot::new(folder, None),
+            git: GitFiles::default(),
+            bundles: Bundles::default(),
+            user,
+        }
     }
 
     /// Makes the sent files those of `tree`. The files that this writes get the current time.
@@ -61,6 +69,8 @@ impl RunnerFiles {
         open: &OpenFolders,
     ) -> io::Result<Vec<PathBuf>> {
         let root = self.root.open()?;
+        let tree = &*self.bundles.expand(tree, read_blob)?;
+        let read_blob = &self.bundles.reader(read_blob);
         let keeps_edits = matches!(earlier, EarlierChanges::Stay);
         if matches!(earlier, EarlierChanges::Go(_)) {
             self.git.renew_references(&mut self.root.placed);
@@ -87,6 +97,17 @@ impl RunnerFiles {
         let temporary = File::open(self.root.folder.part(FolderPart::Temporary))?;
         sweep.run(&temporary, None, kept.below("/tmp"))?;
         Ok(Vec::new())
+    }
+
+    /// Copies what differs from `tree`, which is that of the latest [`Self::check_out`].
+    pub(in crate::run) fn copy_changes(
+        &mut self,
+        tree: &Subtree,
+        read_blob: &ReadBlob<'_>,
+        target: &ChangesTarget<'_>,
+    ) -> io::Result<()> {
+        let tree = self.bundles.expand(tree, read_blob)?;
+        changes::collect((&self.root.open()?, &mut self.root.placed), &tree, read_blob, target)
     }
 
     /// Copies the outputs of `loaded`, at most `max_bytes`, into the action's `folder`. Their paths

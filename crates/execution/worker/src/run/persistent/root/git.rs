@@ -1,5 +1,5 @@
-//! Completes the git repositories of a runner: packs the blobs of the tracked files, and writes an
-//! index with the metadata of these files. `bbb-git` says what the client has sent.
+//! Completes the git repositories of a runner: packs the blobs and trees of the tracked files, and
+//! writes an index with the metadata of these files. `bbb-git` says what the client has sent.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,8 +14,8 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_git::{
-    Entry, FileStat, Flags, IndexEntry, MANIFEST_FILE, ObjectId, PackWriter, Repository, SentFile,
-    encode_index, mode,
+    Entry, FileStat, Flags, IndexEntry, IndexTrees, MANIFEST_FILE, ObjectFormat, ObjectId,
+    PackIndex, PackWriter, Repository, SentFile, encode_index, mode,
 };
 use bbb_sandbox_api::User;
 use bbb_store::Subtree;
@@ -30,8 +30,11 @@ use super::{
 /// Enough for a sparse checkout that leaves out a million files.
 const MAX_MANIFEST_BYTES: u64 = 512 << 20;
 
-/// Each call with new blobs adds a pack. Above this many, one pack replaces them all.
-const MAX_PACKS: usize = 32;
+/// Each call with new objects adds packs, with five files in all. Above this many files, new packs
+/// replace them all.
+const MAX_PACK_FILES: usize = 160;
+
+const PACK_BUFFER_BYTES: usize = 256 << 10;
 
 const PACK_FOLDER: &CStr = c"objects/pack";
 const INDEX: &CStr = c"index";
@@ -60,8 +63,9 @@ pub(super) struct GitUpdate<'a> {
 struct Additions {
     /// The digests of the manifest and of the working tree from which they were made.
     source: Option<[Digest; 2]>,
-    /// The blobs in `pack_files`.
+    /// The blobs and the trees in `pack_files`.
     blobs: HashMap<Digest, ObjectId>,
+    trees: HashSet<ObjectId>,
     pack_files: Vec<(CString, FileStamp)>,
     /// The stamp of the index, and a hash of its entries.
     index: Option<(FileStamp, u64)>,
@@ -147,7 +151,9 @@ impl Additions {
             return Ok(());
         }
         let files = update.tracked_files(repository, tree, placed)?;
-        let (entries, converted_at) = self.entries(update, repository, files, &pack_folder)?;
+        let (mut entries, converted_at) = self.entries(update, repository, files, &pack_folder)?;
+        entries.sort_by(|left, right| left.entry.path.cmp(&right.entry.path));
+        self.pack_trees(repository.format, &entries, &pack_folder)?;
         let hash = self.hasher.hash_one(Vec::from_iter(entries.iter().map(|it| &it.entry)));
         let earlier = self.index.as_ref().filter(|_| update.keeps_edits);
         if earlier.is_some_and(|(_, earlier)| *earlier == hash) {
@@ -177,10 +183,11 @@ impl Additions {
             FileStamp::at(folder, name)
                 .is_some_and(|it| (it.inode, it.size_bytes) == (stamp.inode, stamp.size_bytes))
         };
-        if self.pack_files.len() < 2 * MAX_PACKS && self.pack_files.iter().all(is_intact) {
+        if self.pack_files.len() < MAX_PACK_FILES && self.pack_files.iter().all(is_intact) {
             return Ok(true);
         }
         self.blobs.clear();
+        self.trees.clear();
         self.pack_files.drain(..).try_for_each(|(name, _)| clear(folder, &name)).map(|()| false)
     }
 
@@ -244,8 +251,7 @@ impl Additions {
         if new.is_empty() {
             return Ok(());
         }
-        let file = BufWriter::new(create(folder, NEW_PACK)?);
-        let mut pack = PackWriter::new(repository.format, new.len() as u32, file)?;
+        let mut pack = new_pack(repository.format, new.len(), folder)?;
         for TrackedFile { digest, link_target, .. } in new {
             let object = pack.add(digest.size_bytes(), |sink| match link_target {
                 Some(target) => sink.write_all(target.as_bytes()),
@@ -253,11 +259,41 @@ impl Additions {
             })?;
             self.blobs.insert(*digest, object);
         }
-        let index = pack.finish()?;
+        self.add_pack(&pack.finish()?, /* is_promisor */ false, folder)
+    }
+
+    /// Adds a pack with those trees of the sorted `entries` that no pack has.
+    fn pack_trees(
+        &mut self,
+        format: ObjectFormat,
+        entries: &[IndexEntry],
+        folder: &File,
+    ) -> io::Result<()> {
+        let mut trees = IndexTrees::new(format);
+        for IndexEntry { entry, .. } in entries.iter().filter(|it| it.entry.flags.stage == 0) {
+            trees.add(&entry.path, entry.mode, entry.object);
+        }
+        let mut new = trees.finish();
+        new.retain(|(id, _)| self.trees.insert(*id));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let mut pack = new_pack(format, new.len(), folder)?;
+        new.iter().try_for_each(|(id, content)| pack.add_tree(*id, content))?;
+        // The trees of a sparse checkout name blobs that may be absent.
+        self.add_pack(&pack.finish()?, /* is_promisor */ true, folder)
+    }
+
+    /// Gives the new pack its name, and the files that belong beside it.
+    fn add_pack(&mut self, index: &PackIndex, is_promisor: bool, folder: &File) -> io::Result<()> {
         let name = |extension| CString::new(format!("{}.{extension}", index.name));
-        let names = [name("pack")?, name("idx")?];
+        let mut names = vec![name("pack")?, name("idx")?];
         rustix::fs::renameat(folder, NEW_PACK, folder, &names[0])?;
         create(folder, &names[1])?.write_all(&index.bytes)?;
+        if is_promisor {
+            names.push(name("promisor")?);
+            create(folder, &names[2])?;
+        }
         for name in names {
             let stamp = FileStamp::at(folder, &name).ok_or(io::ErrorKind::NotFound)?;
             self.pack_files.push((name, stamp));
@@ -337,6 +373,15 @@ impl<'a> GitUpdate<'a> {
             size_bytes: stamp.size_bytes as u32,
         }
     }
+}
+
+fn new_pack(
+    format: ObjectFormat,
+    count: usize,
+    folder: &File,
+) -> io::Result<PackWriter<BufWriter<File>>> {
+    let file = BufWriter::with_capacity(PACK_BUFFER_BYTES, create(folder, NEW_PACK)?);
+    PackWriter::new(format, count as u32, file)
 }
 
 fn existing_folder(at: &File, path: &CStr) -> io::Result<File> {

@@ -37,13 +37,13 @@ pub(in crate::run::persistent) struct Changes {
 /// The entries that the node has put into a folder, as opposed to the tool's own.
 #[derive(Default)]
 pub(super) struct PlacedFolder {
-    /// `None` for a symlink.
+    /// `None` for a symlink, and for a file of unknown content.
     pub(super) files: HashMap<CString, Option<PlacedFile>>,
     pub(super) folders: HashMap<CString, PlacedFolder>,
     /// That of its inputs. `None` if the last update had none for it.
     pub(super) digest: Option<Digest>,
     /// False if the tool has created the folder, which then stays when no action needs it.
-    is_created_by_node: bool,
+    pub(super) is_created_by_node: bool,
 }
 
 pub(super) struct PlacedFile {

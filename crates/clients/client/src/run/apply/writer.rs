@@ -1,0 +1,312 @@
+//! Makes the changes of `--apply` in the checkout. Whatever they say, it writes nothing outside of
+//! the checkout, through a symlink, into a git folder or at a path that git ignores. It replaces or
+//! removes only what is still as it was sent.
+
+use std::{
+    collections::HashSet,
+    fs::{self, File, Metadata, Permissions},
+    io::{self, ErrorKind},
+    os::unix::{
+        ffi::OsStrExt as _,
+        fs::{MetadataExt as _, PermissionsExt as _, symlink},
+    },
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context as _;
+use bbb_git::{ObjectId, mode};
+
+use super::SentCheckout;
+use crate::{
+    destination::Destination,
+    run::scan::{hash, split},
+};
+
+const EDITED: &str = "it has changed here during the call";
+
+/// What a path is to hold.
+pub(super) enum Content {
+    Nothing,
+    File { source: PathBuf, is_executable: bool },
+    Symlink(String),
+}
+
+#[derive(Default)]
+pub(super) struct Written {
+    pub(super) applied: Vec<String>,
+    /// Each path with the reason.
+    pub(super) refused: Vec<(String, String)>,
+}
+
+pub(super) struct Writer<'a> {
+    sent: SentCheckout<'a>,
+    /// The device and the inode of each git folder, which may be in the checkout under any name.
+    git_folders: HashSet<(u64, u64)>,
+    /// The folders that stay even if they become empty: the current one, and those of submodules.
+    lasting_folders: HashSet<&'a str>,
+    /// The time of the latest file. Files keep their order, by which make judges them.
+    modified: SystemTime,
+    written: Written,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(sent @ SentCheckout { checkout, listing, .. }: SentCheckout<'a>) -> Self {
+        let submodules = listing.repositories.iter().filter_map(|it| it.submodule.as_ref());
+        let folders =
+            submodules.chain([checkout]).flat_map(|it| [&it.git_folder, &it.common_folder]);
+        let git_folders = folders.filter_map(|it| Some(identity(&it.metadata().ok()?))).collect();
+        let lasting = listing.submodules.iter().chain([&checkout.subfolder]).map(String::as_str);
+        Self {
+            sent,
+            git_folders,
+            lasting_folders: lasting.collect(),
+            modified: SystemTime::now(),
+            written: Written::default(),
+        }
+    }
+
+    /// Removals make way for the rest, and changed rules decide about the other new files.
+    pub(super) fn write_all(mut self, changes: Vec<(String, Content)>) -> anyhow::Result<Written> {
+        let listed = HashSet::<_>::from_iter(self.sent.listing.files.iter().map(String::as_str));
+        let (removed, others): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(|(_, content)| matches!(content, Content::Nothing));
+        let (rules, others) =
+            others.into_iter().partition(|(path, _)| split(path).1 == ".gitignore");
+        for changes in [removed, rules, others] {
+            let paths = changes.iter().map(|(path, _)| path.as_str());
+            // Git refuses a path that leads through a symlink.
+            let is_new =
+                |path: &&str| !listed.contains(path) && matches!(self.obstacle(path), Ok(None));
+            let ignored = self.ignored(paths.filter(is_new))?;
+            for (path, content) in changes.into_iter().filter(|(path, _)| !ignored.contains(path)) {
+                match self.write(&path, &content) {
+                    Ok(false) => {}
+                    Ok(true) => self.written.applied.push(path),
+                    Err(error) => self.written.refused.push((path, format!("{error:#}"))),
+                }
+            }
+        }
+        self.written.applied.sort();
+        Ok(self.written)
+    }
+
+    /// Returns whether it has changed something.
+    fn write(&mut self, path: &str, content: &Content) -> anyhow::Result<bool> {
+        if let Some(folder) = self.obstacle(path)? {
+            anyhow::ensure!(matches!(content, Content::Nothing), "{folder:?} is no folder here");
+            return Ok(false);
+        }
+        let absolute = self.sent.checkout.root.join(path);
+        let found = metadata(&absolute)?;
+        let current = found.as_ref().map(|it| self.entry_at(&absolute, it)).transpose()?.flatten();
+        if current == self.entry_of(content)? {
+            return Ok(false);
+        }
+        let sent = self.sent.files.as_git_entry(path);
+        anyhow::ensure!(current == sent, EDITED);
+        if found.as_ref().is_some_and(Metadata::is_dir) {
+            fs::remove_dir(&absolute)
+                .ok()
+                .context("the folder of that name has other files here")?;
+        }
+        let parent = self.sent.checkout.root.join(split(path).0);
+        match content {
+            Content::Nothing => {
+                fs::remove_file(&absolute)?;
+                let folders = path.rmatch_indices('/').map(|(end, _)| &path[..end]);
+                let mut folders = folders.take_while(|it| !self.lasting_folders.contains(it));
+                let _not_empty =
+                    folders.try_for_each(|it| fs::remove_dir(self.sent.checkout.root.join(it)));
+            }
+            Content::Symlink(target) => {
+                fs::create_dir_all(&parent)?;
+                let link =
+                    tempfile::Builder::new().make_in(parent, |path| symlink(target, path))?;
+                link.persist(&absolute)?;
+            }
+            Content::File { source, is_executable } => {
+                fs::create_dir_all(parent)?;
+                self.write_file(absolute, source, *is_executable, found.filter(Metadata::is_file))?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// The file keeps the other permissions of the `earlier` one, or gets those of the umask.
+    fn write_file(
+        &mut self,
+        path: PathBuf,
+        source: &Path,
+        is_executable: bool,
+        earlier: Option<Metadata>,
+    ) -> anyhow::Result<()> {
+        let destination = Destination { path, mode_and_mtime: None };
+        let mut file = destination.temporary()?;
+        io::copy(&mut File::open(source)?, file.as_file_mut())?;
+        let mut mode = earlier.map_or_else(|| file.as_file().metadata(), Ok)?.mode() & 0o777;
+        if is_executable != (mode & 0o100 != 0) {
+            mode = if is_executable { mode | (mode & 0o444) >> 2 } else { mode & !0o111 };
+        }
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        self.modified += Duration::from_micros(1);
+        file.as_file().set_modified(self.modified)?;
+        destination.persist(file)
+    }
+
+    /// The first of the folders around `path` in whose place is a file or a symlink. Fails if the
+    /// path is not one of the working tree.
+    fn obstacle<'p>(&self, path: &'p str) -> anyhow::Result<Option<&'p str>> {
+        let is_name = |name: &str| !matches!(name, "" | "." | "..") && !name.contains('\0');
+        anyhow::ensure!(path.split('/').all(is_name), "it is no path in the checkout");
+        anyhow::ensure!(!path.split(['/', '\\']).any(may_be_git_folder), "it is in a git folder");
+        for folder in path.match_indices('/').map(|(end, _)| &path[..end]) {
+            let Some(found) = metadata(&self.sent.checkout.root.join(folder))? else { break };
+            if !found.is_dir() {
+                return Ok(Some(folder));
+            }
+            anyhow::ensure!(!self.git_folders.contains(&identity(&found)), "it is in a git folder");
+        }
+        Ok(None)
+    }
+
+    /// Those of `paths` that the git of their repository ignores.
+    fn ignored<'p>(&self, paths: impl Iterator<Item = &'p str>) -> anyhow::Result<HashSet<String>> {
+        let (mut paths, mut ignored) = (Vec::from_iter(paths), HashSet::new());
+        // A submodule comes after the repository around it.
+        for listed in self.sent.listing.repositories.iter().rev() {
+            let own = paths.extract_if(.., |path| path.starts_with(&listed.prefix));
+            // Without the dot, a colon would begin git's magic.
+            let input =
+                String::from_iter(own.map(|it| format!("./{}\0", &it[listed.prefix.len()..])));
+            if !input.is_empty() {
+                let repository = listed.submodule.as_ref().unwrap_or(self.sent.checkout);
+                let git = repository.git(&["check-ignore", "-z", "--stdin", "--no-index"])?;
+                let found = String::from_utf8(git.matches_in(&input)?)?;
+                let found = found.split_terminator('\0').filter_map(|it| it.strip_prefix("./"));
+                ignored.extend(found.map(|path| [&listed.prefix, path].concat()));
+            }
+        }
+        Ok(ignored)
+    }
+
+    /// The mode and the blob of a file or symlink, as `ScannedFiles::as_git_entry` has them.
+    fn entry_at(&self, path: &Path, found: &Metadata) -> anyhow::Result<Option<(u32, ObjectId)>> {
+        let format = self.sent.checkout.format;
+        if found.is_symlink() {
+            let target = path.read_link()?;
+            return Ok(Some((mode::SYMLINK, format.blob_id(target.as_os_str().as_bytes()))));
+        }
+        if found.is_dir() {
+            return Ok(None);
+        }
+        anyhow::ensure!(found.is_file(), "a special file has that name here");
+        Ok(Some((file_mode(found.mode() & 0o100 != 0), hash(path, found.len(), format)?.blob)))
+    }
+
+    fn entry_of(&self, content: &Content) -> anyhow::Result<Option<(u32, ObjectId)>> {
+        let format = self.sent.checkout.format;
+        Ok(match content {
+            Content::Nothing => None,
+            Content::Symlink(target) => Some((mode::SYMLINK, format.blob_id(target.as_bytes()))),
+            Content::File { source, is_executable } => Some((
+                file_mode(*is_executable),
+                hash(source, source.metadata()?.len(), format)?.blob,
+            )),
+        })
+    }
+}
+
+/// Whether some file system takes `name` for `.git`. HFS+ skips invisible characters. Those of
+/// Windows skip trailing dots and spaces, and have short names and streams.
+fn may_be_git_folder(name: &str) -> bool {
+    let is_invisible = |it| matches!(it, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
+    let name = name.replace(is_invisible, "");
+    let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
+    name.eq_ignore_ascii_case(".git") || name.eq_ignore_ascii_case("git~1")
+}
+
+const fn file_mode(is_executable: bool) -> u32 {
+    if is_executable { mode::EXECUTABLE } else { mode::FILE }
+}
+
+/// `None` if nothing is at `path`. A symlink is not followed.
+fn metadata(path: &Path) -> io::Result<Option<Metadata>> {
+    match path.symlink_metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn identity(found: &Metadata) -> (u64, u64) {
+    (found.dev(), found.ino())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::run::{digests::KnownDigests, git::Checkout, listing::Listing, scan::ScannedFiles};
+
+    #[test]
+    fn no_list_of_changes_reaches_beyond_the_files_of_the_working_tree() {
+        let top = tempfile::tempdir().unwrap();
+        let shell = |script: &str| {
+            let output =
+                Command::new("sh").args(["-ec", script]).current_dir(&top).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            output.stdout
+        };
+        shell(
+            "mkdir outside work; echo 1 >outside/old; echo 2 >new; cd work; git init -q --separate-git-dir=store
+             printf '/store\\n*.key\\n' >.gitignore; echo 3 >my.key; ln -s ../outside link",
+        );
+        let checkout = Checkout::of_submodule(&top.path().join("work")).unwrap();
+        let listing = Listing::of(&checkout).unwrap();
+        let known = KnownDigests::read(&checkout.git_folder, checkout.format);
+        let files = ScannedFiles::of(&checkout, &listing, known).unwrap();
+        let list = "find . -type f -exec cksum {} + | sort; find . ! -name made | sort";
+        let before = shell(list);
+        let absolute = format!("{}/outside/old", top.path().display());
+        let refused = [
+            &*absolute,
+            "",
+            ".",
+            "..",
+            "../outside/old",
+            "a/../../outside/old",
+            "a//b",
+            "a\0",
+            ".git",
+            ".git/config",
+            "a/.GiT/config",
+            ".git. /config",
+            "GIT~1/config",
+            ".g\u{200c}it/config",
+            ".git::$INDEX_ALLOCATION/config",
+            "a\\.git\\config",
+            "store/config",
+            "store/hooks/pre-commit",
+            "link/old",
+            "link/new",
+            "made/new",
+        ];
+        let mut changes = vec![("made".to_owned(), Content::Symlink("../outside".into()))];
+        for path in refused.into_iter().chain(["my.key", "other.key"]) {
+            let file = Content::File { source: top.path().join("new"), is_executable: true };
+            changes.extend(
+                [file, Content::Nothing, Content::Symlink("x".into())]
+                    .map(|it| (path.to_owned(), it)),
+            );
+        }
+        let sent = SentCheckout { checkout: &checkout, listing: &listing, files: &files };
+        let written = Writer::new(sent).write_all(changes).unwrap();
+        assert_eq!(written.applied, ["made"]);
+        assert_eq!(
+            HashSet::<_>::from_iter(written.refused.iter().map(|it| &*it.0)),
+            refused.into()
+        );
+        assert_eq!(shell(list), before);
+    }
+}

@@ -1,0 +1,357 @@
+//! Finds out for `run --apply` how a runner's checkout differs from the sent files, and copies the
+//! changed files. It enters no folder that git ignores, unless that has tracked files.
+
+use std::{
+    collections::HashMap,
+    ffi::{CStr, CString},
+    fs::{self, File},
+    io::{self, Read as _},
+    path::Path,
+};
+
+use bbb_digest::Function;
+use bbb_git::{
+    CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change, ChangedContent,
+    ChangesRequest, IgnoreRules,
+};
+use bbb_reapi::FileNode;
+use bbb_sandbox_api::remove_tree;
+use bbb_store::{HashedFile, Subtree};
+use rustix::fs::{AtFlags, FileType, OFlags};
+
+use super::{
+    checkout::ReadBlob,
+    deeper,
+    inputs::{FileStamp, PlacedFolder},
+    names, open_at, open_folder,
+};
+use crate::folder::scratch::BLOCK_BYTES;
+
+const MAX_CHANGES: usize = 1_000_000;
+const MAX_REQUEST_BYTES: u64 = 512 << 20;
+
+/// How much of a `.gitignore` is read.
+const MAX_RULES_BYTES: u64 = 1 << 20;
+
+/// Bazel's symlinks begin with this. They lead to the runner's own folders.
+const BAZEL_LINK_PREFIX: &str = "bazel-";
+
+/// Where the changes go, and how much space they may take.
+pub(in crate::run) struct ChangesTarget<'a> {
+    /// The exec root of the call, in which no command has run.
+    pub(in crate::run) root: &'a Path,
+    pub(in crate::run) max_bytes: u64,
+}
+
+/// One pass over the checkout.
+struct Search<'a> {
+    request: &'a ChangesRequest,
+    content_folder: &'a Path,
+    left_bytes: u64,
+    /// Those of the current repository, the strongest last, each with the length of its folder.
+    rules: Vec<(usize, IgnoreRules)>,
+    /// Each with the mtime of its file.
+    changes: Vec<((i64, u64), Change)>,
+    /// The files that were written again with the same content.
+    touched: Vec<String>,
+}
+
+/// A folder of the checkout.
+#[derive(Clone, Copy)]
+struct Folder<'a> {
+    file: &'a File,
+    /// Empty, or with a slash at its end.
+    path: &'a str,
+    sent: Option<&'a Subtree>,
+    placed: Option<&'a PlacedFolder>,
+    is_ignored: bool,
+    depth: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Sent<'a> {
+    File(&'a FileNode),
+    Symlink(&'a str),
+}
+
+/// Whether the call with this input root asks for its changes.
+pub(in crate::run) fn are_wanted(tree: &Subtree) -> bool {
+    request_in(tree).is_some()
+}
+
+/// Writes the outputs that the request in `tree` asks for. From then on the caller's files are the
+/// truth at the changed paths: the next sync writes or removes each, and reports no undone edit.
+pub(super) fn collect(
+    (root, placed): (&File, &mut PlacedFolder),
+    tree: &Subtree,
+    read_blob: &ReadBlob<'_>,
+    target: &ChangesTarget<'_>,
+) -> io::Result<()> {
+    let [list, content_folder] =
+        [CHANGES_FILE, CHANGED_CONTENT_FOLDER].map(|it| target.root.join(it));
+    remove_tree(&list)?;
+    remove_tree(&content_folder)?;
+    fs::create_dir(&content_folder)?;
+    let request = request_in(tree).filter(|it| it.digest.size_bytes() <= MAX_REQUEST_BYTES);
+    let mut json = Vec::new();
+    read_blob(request.ok_or(io::ErrorKind::FileTooLarge)?.digest, &mut json)?;
+    let request: ChangesRequest = serde_json::from_slice(&json)?;
+    let name = CString::new(&*request.checkout)?;
+    let gone = || io::Error::other("the command has removed the checkout's folder");
+    let placed = placed.folders.get_mut(&name).ok_or_else(gone)?;
+    let mut search = Search {
+        request: &request,
+        content_folder: &content_folder,
+        left_bytes: target.max_bytes,
+        rules: Vec::new(),
+        changes: Vec::new(),
+        touched: Vec::new(),
+    };
+    search.folder(Folder {
+        file: &open_folder(root, &name)?.ok_or_else(gone)?,
+        path: "",
+        sent: tree.child(&request.checkout).map(|it| &**it),
+        placed: Some(placed),
+        is_ignored: false,
+        depth: 0,
+    })?;
+    search.changes.sort_by(|left, right| (left.0, &left.1.path).cmp(&(right.0, &right.1.path)));
+    let changes = Vec::from_iter(search.changes.into_iter().map(|(_, change)| change));
+    fs::write(list, serde_json::to_vec(&changes)?)?;
+    let changed = changes.iter().map(|it| (&it.path, it.content.is_some()));
+    let mut all = changed.chain(search.touched.iter().map(|path| (path, true)));
+    all.try_for_each(|(path, exists)| hand_over(placed, path, exists))
+}
+
+fn request_in(tree: &Subtree) -> Option<&FileNode> {
+    tree.directory().files.iter().find(|it| it.name.as_str() == CHANGES_REQUEST_FILE)
+}
+
+/// Notes that nothing is at `path`, or that the node has put something of unknown content there.
+fn hand_over(mut placed: &mut PlacedFolder, path: &str, exists: bool) -> io::Result<()> {
+    let mut folders = path.split('/');
+    let name = CString::new(folders.next_back().unwrap_or(path))?;
+    placed.digest = None;
+    for folder in folders {
+        let folder = CString::new(folder)?;
+        if !exists && !placed.folders.contains_key(&folder) {
+            return Ok(());
+        }
+        placed = placed.folders.entry(folder).or_default();
+        (placed.digest, placed.is_created_by_node) = (None, true);
+    }
+    if exists {
+        placed.folders.remove(&name);
+        placed.files.insert(name, None);
+    } else {
+        placed.files.remove(&name);
+    }
+    Ok(())
+}
+
+impl Search<'_> {
+    fn folder(&mut self, mut folder: Folder<'_>) -> io::Result<()> {
+        let Folder { file, path, .. } = folder;
+        let parse = |text: &[u8]| (path.len(), IgnoreRules::parse(text));
+        let mut outer_rules = None;
+        if let Some(excludes) = self.request.excludes.get(path) {
+            outer_rules = Some(std::mem::take(&mut self.rules));
+            self.rules.push(parse(excludes.as_bytes()));
+            folder.is_ignored = false;
+        } else if FileStamp::at(file, c".git").is_some()
+            && folder.sent.is_none_or(|it| it.totals().nodes == 0)
+        {
+            // As in git, a new repository inside is left out.
+            return Ok(());
+        }
+        let rule_count = self.rules.len();
+        self.rules.extend(read_rules(file)?.map(|text| parse(&text)));
+        self.rules.extend(self.request.unsent_rules.get(path).map(|text| parse(text.as_bytes())));
+        self.entries(folder)?;
+        self.rules.truncate(rule_count);
+        if let Some(rules) = outer_rules {
+            self.rules = rules;
+        }
+        Ok(())
+    }
+
+    fn entries(&mut self, folder: Folder<'_>) -> io::Result<()> {
+        let mut files = folder.sent.map(sent_files).unwrap_or_default();
+        let mut folders = folder.sent.map(sent_folders).unwrap_or_default();
+        for name in names(folder.file)? {
+            let name = name?;
+            if *name == *c".git" {
+                continue;
+            }
+            let stat = match rustix::fs::statat(folder.file, &name, AtFlags::SYMLINK_NOFOLLOW) {
+                // A daemon has removed it.
+                Err(rustix::io::Errno::NOENT) => continue,
+                stat => stat?,
+            };
+            let (kind, text) = (FileType::from_raw_mode(stat.st_mode), name.to_str().ok());
+            let path = [folder.path.as_bytes(), name.to_bytes()].concat();
+            if kind.is_dir() {
+                self.subfolder(folder, &name, path, text.and_then(|it| folders.remove(it)))?;
+            } else if kind.is_file() || kind.is_symlink() {
+                let (sent, stamp) = (text.and_then(|it| files.remove(it)), FileStamp::of(&stat));
+                let placed = folder.placed.and_then(|it| it.files.get(&name)?.as_ref());
+                let is_left_out = match sent {
+                    Some(_) => placed.is_some_and(|it| it.stamp == stamp),
+                    None => {
+                        (folder.is_ignored || self.ignores(&path, /* is_folder */ false))
+                            && !str::from_utf8(&path)
+                                .is_ok_and(|it| self.request.deleted.contains(it))
+                    }
+                };
+                if is_left_out {
+                    continue;
+                }
+                let path = text_of(path)?;
+                let content = if kind.is_file() {
+                    self.changed_file(folder.file, &name, sent).map_err(|it| naming(&path, &it))?
+                } else {
+                    changed_symlink(folder.file, &name, sent).map_err(|it| naming(&path, &it))?
+                };
+                if content.is_some() {
+                    self.add(stamp.mtime, Change { path, content })?;
+                } else if placed.is_some_and(|it| it.stamp.mtime != stamp.mtime) {
+                    self.touched.push(path);
+                }
+            }
+        }
+        self.add_removed(folder.path, files, folders)
+    }
+
+    fn subfolder(
+        &mut self,
+        parent: Folder<'_>,
+        name: &CStr,
+        path: Vec<u8>,
+        sent: Option<&Subtree>,
+    ) -> io::Result<()> {
+        let is_ignored = parent.is_ignored || self.ignores(&path, /* is_folder */ true);
+        let prefix = format!("{}/", String::from_utf8_lossy(&path));
+        let next_deleted = self.request.deleted.range(prefix.clone()..).next();
+        if is_ignored && sent.is_none() && !next_deleted.is_some_and(|it| it.starts_with(&prefix)) {
+            return Ok(());
+        }
+        let path = text_of(path)?;
+        let file =
+            open_folder(parent.file, name).and_then(|it| Ok(it.ok_or(io::ErrorKind::NotFound)?));
+        self.folder(Folder {
+            file: &file.map_err(|error| naming(&path, &error))?,
+            path: &prefix,
+            sent,
+            placed: parent.placed.and_then(|it| it.folders.get(name)),
+            is_ignored,
+            depth: deeper(parent.depth)?,
+        })
+    }
+
+    fn ignores(&self, path: &[u8], is_folder: bool) -> bool {
+        let mut strongest_first = self.rules.iter().rev();
+        strongest_first.find_map(|(start, it)| it.ignores(&path[*start..], is_folder)) == Some(true)
+    }
+
+    /// Copies a file, unless it is the one that was `sent`.
+    fn changed_file(
+        &mut self,
+        at: &File,
+        name: &CStr,
+        sent: Option<Sent<'_>>,
+    ) -> io::Result<Option<ChangedContent>> {
+        let source = open_at(at, name, OFlags::RDONLY)?;
+        let stat = rustix::fs::fstat(&source)?;
+        let (size_bytes, is_executable) = (stat.st_size.cast_unsigned(), stat.st_mode & 0o100 != 0);
+        let left_bytes = self.left_bytes.checked_sub(size_bytes.saturating_add(BLOCK_BYTES));
+        let left_bytes = left_bytes.ok_or(io::ErrorKind::StorageFull)?;
+        let copy = self.content_folder.join("new");
+        io::copy(&mut source.take(size_bytes), &mut File::create(&copy)?)?;
+        let digest = HashedFile::hash(Function::Sha256, &copy)?.digest();
+        if let Some(Sent::File(node)) = sent
+            && (node.digest, node.is_executable) == (digest, is_executable)
+        {
+            return fs::remove_file(copy).map(|()| None);
+        }
+        self.left_bytes = left_bytes;
+        let hash = digest.hex().as_str().to_owned();
+        // The message of one folder could not list them all.
+        let folder = self.content_folder.join(&hash[..2]);
+        fs::create_dir_all(&folder)?;
+        fs::rename(copy, folder.join(&hash))?;
+        Ok(Some(ChangedContent::File { hash, size_bytes: digest.size_bytes(), is_executable }))
+    }
+
+    /// Adds these entries of the folder at `path`, with all that was sent below them.
+    fn add_removed(
+        &mut self,
+        path: &str,
+        files: HashMap<&str, Sent<'_>>,
+        folders: HashMap<&str, &Subtree>,
+    ) -> io::Result<()> {
+        for name in files.into_keys() {
+            self.add((0, 0), Change { path: [path, name].concat(), content: None })?;
+        }
+        for (name, tree) in folders {
+            self.add_removed(&format!("{path}{name}/"), sent_files(tree), sent_folders(tree))?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, mtime: (i64, u64), change: Change) -> io::Result<()> {
+        if self.changes.len() == MAX_CHANGES {
+            return Err(io::Error::other(format!("there are more than {MAX_CHANGES}")));
+        }
+        self.changes.push((mtime, change));
+        Ok(())
+    }
+}
+
+fn sent_files(tree: &Subtree) -> HashMap<&str, Sent<'_>> {
+    let directory = tree.directory();
+    let files = directory.files.iter().map(|it| (it.name.as_str(), Sent::File(it)));
+    files
+        .chain(directory.symlinks.iter().map(|it| (it.name.as_str(), Sent::Symlink(&it.target))))
+        .collect()
+}
+
+fn sent_folders(tree: &Subtree) -> HashMap<&str, &Subtree> {
+    let all = tree.children().map(|(node, below)| (node.name.as_str(), &**below));
+    all.filter(|(name, _)| *name != ".git").collect()
+}
+
+fn changed_symlink(
+    at: &File,
+    name: &CStr,
+    sent: Option<Sent<'_>>,
+) -> io::Result<Option<ChangedContent>> {
+    let target = text_of(rustix::fs::readlinkat(at, name, Vec::new())?.into_bytes())?;
+    let is_left_out = match sent {
+        Some(Sent::Symlink(sent)) => sent == target,
+        Some(Sent::File(_)) => false,
+        None => {
+            name.to_bytes().starts_with(BAZEL_LINK_PREFIX.as_bytes()) && target.starts_with('/')
+        }
+    };
+    Ok((!is_left_out).then_some(ChangedContent::Symlink(target)))
+}
+
+/// The folder's `.gitignore`. Like git, this follows no symlink.
+fn read_rules(folder: &File) -> io::Result<Option<Vec<u8>>> {
+    let Ok(file) = open_at(folder, c".gitignore", OFlags::RDONLY) else { return Ok(None) };
+    if !file.metadata()?.is_file() {
+        return Ok(None);
+    }
+    let mut text = Vec::new();
+    file.take(MAX_RULES_BYTES).read_to_end(&mut text).map(|_| Some(text))
+}
+
+fn text_of(name: Vec<u8>) -> io::Result<String> {
+    String::from_utf8(name).map_err(|error| {
+        io::Error::other(format!("the name {} is not UTF-8", error.as_bytes().escape_ascii()))
+    })
+}
+
+fn naming(path: &str, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{path}: {error}"))
+}
