@@ -4,12 +4,17 @@
 use std::io::{self, Write};
 
 use bbb_digest::Hasher;
-use flate2::{Compression, Crc, write::ZlibEncoder};
+use flate2::Crc;
+use simd_adler32::Adler32;
 
 use crate::{BlobHasher, ObjectFormat, ObjectId};
 
 const TREE_TYPE: u8 = 2;
 const BLOB_TYPE: u8 = 3;
+
+/// The start of a zlib stream (RFC 1950), and an empty last block (RFC 1951).
+const ZLIB_HEADER: [u8; 2] = [0x78, 0x01];
+const LAST_BLOCK: [u8; 5] = [1, 0, 0, 0xff, 0xff];
 
 /// In the index, this bit marks a position in the table of offsets that need 64 bits.
 const LARGE_OFFSET: u32 = 1 << 31;
@@ -18,8 +23,6 @@ const LARGE_OFFSET: u32 = 1 << 31;
 pub struct PackWriter<W> {
     format: ObjectFormat,
     output: Output<W>,
-    /// Reused, because a new one costs more than a small blob.
-    encoder: ZlibEncoder<Vec<u8>>,
     /// Each object with its offset and its checksum.
     objects: Vec<(ObjectId, u64, u32)>,
 }
@@ -40,10 +43,14 @@ struct Output<W> {
     crc: Crc,
 }
 
-/// Takes the content of one blob.
-struct BlobSink<'a, W> {
-    pack: &'a mut PackWriter<W>,
-    hasher: BlobHasher,
+/// Takes the content of one object, and writes it as the stored blocks of a zlib stream. Even an
+/// encoder that does not compress costs more to reset than a small blob costs to write.
+struct ObjectSink<'a, W> {
+    output: &'a mut Output<W>,
+    offset: u64,
+    checksum: Adler32,
+    /// `None` for a tree.
+    hasher: Option<&'a mut BlobHasher>,
 }
 
 impl<W: Write> PackWriter<W> {
@@ -55,8 +62,7 @@ impl<W: Write> PackWriter<W> {
         let mut output =
             Output { file, hasher: format.hasher(), written_bytes: 0, crc: Crc::new() };
         output.append(&[*b"PACK", 2u32.to_be_bytes(), count.to_be_bytes()].concat())?;
-        let encoder = ZlibEncoder::new(Vec::new(), Compression::none());
-        Ok(Self { format, output, encoder, objects: Vec::new() })
+        Ok(Self { format, output, objects: Vec::new() })
     }
 
     /// Adds the blob of `size_bytes` that `fill` writes.
@@ -68,14 +74,12 @@ impl<W: Write> PackWriter<W> {
         size_bytes: u64,
         fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<ObjectId> {
-        let offset = self.output.written_bytes;
-        self.output.crc.reset();
-        self.output.append(&header(BLOB_TYPE, size_bytes))?;
-        let mut sink = BlobSink { hasher: BlobHasher::new(self.format, size_bytes), pack: self };
+        let mut hasher = BlobHasher::new(self.format, size_bytes);
+        let mut sink = self.output.begin(BLOB_TYPE, size_bytes, Some(&mut hasher))?;
         fill(&mut sink)?;
-        let id = sink.hasher.finish();
-        self.output.append(&self.encoder.reset(Vec::new())?)?;
-        self.objects.push((id, offset, self.output.crc.sum()));
+        let (offset, crc) = sink.end()?;
+        let id = hasher.finish();
+        self.objects.push((id, offset, crc));
         Ok(id)
     }
 
@@ -84,12 +88,10 @@ impl<W: Write> PackWriter<W> {
     /// # Errors
     /// If the file fails.
     pub fn add_tree(&mut self, id: ObjectId, content: &[u8]) -> io::Result<()> {
-        let offset = self.output.written_bytes;
-        self.output.crc.reset();
-        self.output.append(&header(TREE_TYPE, content.len() as u64))?;
-        self.encoder.write_all(content)?;
-        self.output.append(&self.encoder.reset(Vec::new())?)?;
-        self.objects.push((id, offset, self.output.crc.sum()));
+        let mut sink = self.output.begin(TREE_TYPE, content.len() as u64, None)?;
+        sink.write_all(content)?;
+        let (offset, crc) = sink.end()?;
+        self.objects.push((id, offset, crc));
         Ok(())
     }
 
@@ -124,6 +126,18 @@ impl<W: Write> PackWriter<W> {
 }
 
 impl<W: Write> Output<W> {
+    fn begin<'a>(
+        &'a mut self,
+        object_type: u8,
+        size_bytes: u64,
+        hasher: Option<&'a mut BlobHasher>,
+    ) -> io::Result<ObjectSink<'a, W>> {
+        let offset = self.written_bytes;
+        self.crc.reset();
+        self.append(&[&header(object_type, size_bytes)[..], &ZLIB_HEADER].concat())?;
+        Ok(ObjectSink { output: self, offset, checksum: Adler32::new(), hasher })
+    }
+
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.hasher.update(bytes);
         self.crc.update(bytes);
@@ -132,14 +146,25 @@ impl<W: Write> Output<W> {
     }
 }
 
-impl<W: Write> Write for BlobSink<'_, W> {
+impl<W: Write> ObjectSink<'_, W> {
+    /// Returns the object's offset and checksum for the index.
+    fn end(self) -> io::Result<(u64, u32)> {
+        self.output.append(&[&LAST_BLOCK[..], &self.checksum.finish().to_be_bytes()].concat())?;
+        Ok((self.offset, self.output.crc.sum()))
+    }
+}
+
+impl<W: Write> Write for ObjectSink<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let PackWriter { encoder, output, .. } = &mut *self.pack;
-        self.hasher.update(bytes);
-        encoder.write_all(bytes)?;
-        output.append(encoder.get_ref())?;
-        encoder.get_mut().clear();
-        Ok(bytes.len())
+        let block = &bytes[..bytes.len().min(u16::MAX.into())];
+        let [low, high] = (block.len() as u16).to_le_bytes();
+        self.output.append(&[0, low, high, !low, !high])?;
+        self.output.append(block)?;
+        self.checksum.write(block);
+        if let Some(hasher) = &mut self.hasher {
+            hasher.update(block);
+        }
+        Ok(block.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -187,7 +187,7 @@ async fn execute(
             update = updates.try_next() => update.context(MAY_HAVE_RUN)?.context(MAY_HAVE_RUN)?,
             () = &mut printing, if !printing.is_terminated() => continue,
             () = &mut waiting, if !waiting.is_terminated() => {
-                warn("waiting for a worker with a free place for a call");
+                warn("waiting for a suitable worker with a free place for a call");
                 continue;
             }
             ended = &mut stop => return interrupt(&connection, &name, printing).await.and(ended),

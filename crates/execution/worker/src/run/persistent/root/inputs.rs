@@ -266,8 +266,9 @@ impl<'a> InputSync<'a> {
             file
         } else {
             self.changes.added_or_removed += 1;
-            clear(at, name)?;
-            open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?
+            let create = || open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL);
+            // Most names are free.
+            create().or_else(|_| clear(at, name).and_then(|()| Ok(create()?)))?
         };
         (self.fill)(&folder_path.join(node.name.as_str()), node, &mut file)?;
         rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;
