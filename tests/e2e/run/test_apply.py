@@ -69,6 +69,9 @@ async def test_ignored_files_stay_there_and_are_not_stored(checkout: Checkout, n
     stored = await run("grep", "-rl", "left-42", node.cache)
     assert all("/root/checkout/" in path for path in stored.stdout.splitlines())
     await checkout.shell(f"ls {ignored}")
+    await checkout.here("git rm -qf --cached .gitignore; echo '*' >.gitignore")
+    assert "applied" not in (await checkout.shell("echo left-$((6 * 7)) >>said; cat file >>said", "--apply")).stderr
+    assert all("/root/checkout/" in path for path in (await run("grep", "-rl", "left-42", node.cache)).stdout.splitlines())
 
 
 async def test_what_has_changed_here_meanwhile_is_kept_and_named(cluster: Cluster, work: Path, gates: Path) -> None:
@@ -85,9 +88,9 @@ async def test_what_has_changed_here_meanwhile_is_kept_and_named(cluster: Cluste
         (gates / "apply").touch()
         ended = await call.end()
     assert ended.code == OWN_FAILURE and "applied the changes of folder/a, theirs\n" in ended.stderr
-    for name in ("both", "removed-there", "removed-here", "new"):
+    for name in ("both", "removed-there", "removed-here"):
         assert f"{name} was not applied, because it has changed here during the call" in ended.stderr
-    assert all(f"{name} was not applied" in ended.stderr for name in ("linked/a", "folder", ".GIT/config"))
+    assert all(f"{name} was not applied" in ended.stderr for name in ("new", "linked/a", "folder", ".GIT/config"))
     found = await checkout.here("cat both mine removed-there new theirs ../outside/a; stat -c %a theirs; ls -d .GIT .git/hooks/*t", None)
     assert found.stdout == "editeditediteditnewold600\n"
     assert "undid" not in (await checkout.shell('test "$(cat both new)" = editedit')).stderr

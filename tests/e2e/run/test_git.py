@@ -154,6 +154,23 @@ async def test_a_long_history(origin: Checkout) -> None:
     assert "v1.0-3002-g" in await agree(origin)
 
 
+@pytest.mark.release
+async def test_many_files_take_few_blobs_and_a_commit_adds_little(origin: Checkout, node: Node) -> None:
+    def blobs() -> list[int]:
+        return [path.stat().st_size for path in (node.cache / "cas").rglob("*") if path.is_file()]
+
+    origin.write({f"many/{number // 100}/{number}": f"{number:99}\n" for number in range(4000)})
+    origin.commit()
+    await origin.run("true")
+    before = blobs()
+    assert len(before) < 400 and sum(before) > 400_000
+    origin.write({"many/0/0": f"{'edit':99}\n"})
+    origin.commit()
+    await origin.shell("git fsck --no-dangling; git diff-index --quiet HEAD; grep -q edit many/0/0")
+    assert sum(blobs()) - sum(before) < 40_000
+    await agree(origin)
+
+
 async def test_what_git_lacks_fails_the_call_and_private_objects_stay_here(origin: Checkout, node: Node, work: Path) -> None:
     origin.git("branch", "release", origin.git("commit-tree", "-m", "Other", "v1.0^{tree}"))
     checkout = origin.clone(work / "checkout")

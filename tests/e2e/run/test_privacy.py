@@ -145,7 +145,9 @@ async def test_files_go_only_to_a_server_that_the_user_has_chosen(cluster: Clust
     ours = await cluster.add_node(1, f"--policy={policy}")
     other = await cluster.add_lone_node(1, f"--bucket={work}/other-bucket")
     checkout = Checkout(work / "checkout", ours.url, {"MODULE.bazel": ""})
-    checkout.write({"notes": NOTES})
+    # A small file is no blob of its own.
+    notes = NOTES * 1000
+    checkout.write({"notes": notes})
     admin = checkout.environment | {"BBB_TOKEN": "bbb_ci"}
     invitation = (await run(BINARY, "token", "create", "dev/ann", "--invitation", env=admin)).stdout.strip()
     del checkout.environment["BBB_SERVER"]
@@ -161,7 +163,7 @@ async def test_files_go_only_to_a_server_that_the_user_has_chosen(cluster: Clust
     checkout.write({".bazelrc": f"build:upstream --remote_cache={other.url}\n"})
     assert f"{loopback.HOST}:{ours.port}/i/" in (await checkout.run("true")).stderr
     assert "You are token:dev/ann" in (await command(checkout, "whoami")).stdout
-    blob = f"/raw/sha256/{hashlib.sha256(NOTES.encode()).hexdigest()}/{len(NOTES)}"
+    blob = f"/raw/sha256/{hashlib.sha256(notes.encode()).hexdigest()}/{len(notes)}"
     assert (await other.get(blob))[0] == 404
 
     await command(checkout, "logout")

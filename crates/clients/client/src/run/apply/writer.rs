@@ -23,8 +23,6 @@ use crate::{
     run::scan::{hash, split},
 };
 
-const EDITED: &str = "it has changed here during the call";
-
 /// What a path is to hold.
 pub(super) enum Content {
     Nothing,
@@ -104,7 +102,10 @@ impl<'a> Writer<'a> {
             return Ok(false);
         }
         let sent = self.sent.files.as_git_entry(path);
-        anyhow::ensure!(current == sent, EDITED);
+        if current != sent {
+            anyhow::ensure!(sent.is_some(), "a file that was not sent has that name here");
+            anyhow::bail!("it has changed here during the call");
+        }
         if found.as_ref().is_some_and(Metadata::is_dir) {
             fs::remove_dir(&absolute)
                 .ok()
