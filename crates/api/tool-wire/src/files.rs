@@ -42,6 +42,9 @@ pub struct RestoreRequest<P> {
     /// The paths to restore. Empty for all that were saved under the key. A node refuses a request
     /// without this field, because its client would not restore the files' times.
     pub paths: Option<P>,
+    /// Set by a worker that looks for a save of `run`, which counts as neither a hit nor a miss.
+    #[serde(default)]
+    pub is_of_worker: bool,
 }
 
 /// The saves of one key, as `POST restore` returns them. A miss is `null`.

@@ -309,8 +309,15 @@ async fn look_up(
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
     let paths = Some(paths);
-    let request = RestoreRequest { key: key.to_owned(), fallbacks: fallbacks.to_vec(), paths };
-    let found = client.post(TOOL, "restore", &request).await?;
+    let (key, fallbacks) = (key.to_owned(), fallbacks.to_vec());
+    find_saves(client, &RestoreRequest { key, fallbacks, paths, is_of_worker: false }).await
+}
+
+async fn find_saves(
+    client: &RemoteCas,
+    request: &RestoreRequest<&SavedPaths>,
+) -> anyhow::Result<Vec<Saved>> {
+    let found = client.post(TOOL, "restore", request).await?;
     let found: Option<RestoreResponse<SavedPaths>> =
         serde_json::from_str(&found).context(INVALID_ENTRY)?;
     Ok(found.into_iter().flat_map(|it| it.earlier.into_iter().chain([it.latest])).collect())

@@ -148,7 +148,7 @@ async fn remaining_paths(
 
 /// Returns `null` for a miss, so that the command can tell one from a node without this route.
 async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
-    let RestoreRequest { key, fallbacks, paths } = context.json().await?;
+    let RestoreRequest { key, fallbacks, paths, is_of_worker } = context.json().await?;
     let paths = paths.ok_or_else(|| Error::Invalid("this client is too old; upgrade it".into()))?;
     if fallbacks.len() > MAX_PREFIXES || !fallbacks.iter().all(|it| it.ends_with(SEPARATORS)) {
         return Err(Error::Invalid(format!(
@@ -158,6 +158,7 @@ async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
     let name = format!("key/{key}");
     let mut hit = find(context, &name, &paths).await?;
     match &hit {
+        _ if is_of_worker => return Ok(Json(hit.map(|hit| hit.found)).into_response()),
         Some(hit) => context.counts.lookup(Some(hit.build_time)),
         None => context.record_miss(record_name(TOOL.name, &name).key()),
     }

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, InstanceName};
-use bbb_tool_wire::{WireDigest, files::TOOL};
+use bbb_tool_wire::{WireDigest, files::{RestoreRequest, TOOL}};
 use http::HeaderMap;
 use tonic::transport::Channel;
 
@@ -18,7 +18,7 @@ use super::{
     INVALID_ENTRY, Saved,
     attributes::PERMISSIONS,
     contents::{self, Contents, SavedItem, SavedItemKind},
-    look_up,
+    find_saves,
     paths::SavedPaths,
     record_of,
     restore::{self, RestorePlan, make_writable_folder},
@@ -78,8 +78,10 @@ impl FolderCache {
     /// # Errors
     /// If the node cannot be reached or refuses.
     pub async fn find(&self, key: &str) -> anyhow::Result<Option<SavedFolder>> {
-        let mut saves = look_up(&self.0, key, &SavedPaths::from_iter([]), &[]).await?;
-        Ok(saves.pop().and_then(SavedFolder::of))
+        let (key, all) = (key.to_owned(), SavedPaths::from_iter([]));
+        let request =
+            RestoreRequest { key, fallbacks: Vec::new(), paths: Some(&all), is_of_worker: true };
+        Ok(find_saves(&self.0, &request).await?.pop().and_then(SavedFolder::of))
     }
 
     /// Makes `folder` equal to `saved`, and downloads only the files that differ.

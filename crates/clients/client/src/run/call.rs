@@ -70,7 +70,7 @@ const MAY_HAVE_RUN: &str = "lost the call, whose command may have run";
 /// A call that is ready to be sent.
 pub(super) struct Call<'a> {
     pub(super) cas: &'a RemoteCas,
-    pub(super) tree: &'a InputTree,
+    pub(super) tree: &'a InputTree<'a>,
     /// The encoded `Action` and `Command`.
     pub(super) action: Vec<u8>,
     pub(super) command: Vec<u8>,
@@ -187,7 +187,7 @@ async fn execute(
             update = updates.try_next() => update.context(MAY_HAVE_RUN)?.context(MAY_HAVE_RUN)?,
             () = &mut printing, if !printing.is_terminated() => continue,
             () = &mut waiting, if !waiting.is_terminated() => {
-                warn("waiting for a worker with a free place for a call");
+                warn("waiting for a suitable worker with a free place for a call");
                 continue;
             }
             ended = &mut stop => return interrupt(&connection, &name, printing).await.and(ended),

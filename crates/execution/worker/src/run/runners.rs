@@ -4,13 +4,15 @@
 //! This file has the background work, which ends idle runners when they expire, take too much or
 //! lose their caller. `pool` decides which runner a call gets. `runner` is one `sandbox` with its
 //! folder, `call` takes it through one `command`, and `caches` lists what passes to the next job.
+//! `changes` serves `--apply`.
 //!
 //! A *save* is a copy of those caches in the cluster. `saves` finds the one for a call, `saving`
-//! makes one, `ready` keeps it on this worker's disk, and `spare` prepares a runner from it ahead of
-//! a job. `origin` says where a call's runner comes from.
+//! makes one, `ready` keeps it on this worker's disk, and `spare` prepares a runner from it ahead
+//! of a job. `origin` gets a call its runner, from any of these sources.
 
 mod caches;
 mod call;
+mod changes;
 mod command;
 mod internet;
 mod origin;

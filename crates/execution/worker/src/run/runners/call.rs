@@ -123,6 +123,10 @@ impl Call {
         let is_lost = !causes.is_empty();
         if !is_lost && !sender.is_closed() {
             causes.extend(self.copy_outputs(&busy).await.err().map(|it| with_causes(&it)));
+            // The client applies nothing of a command that was interrupted.
+            if !exit.timed_out && own_failure.is_none() {
+                causes.extend(self.copy_changes(&busy).await.err().map(|it| with_causes(&it)));
+            }
         }
         let has_passed =
             exit.has_passed() && own_failure.is_none() && causes.is_empty() && !sender.is_closed();

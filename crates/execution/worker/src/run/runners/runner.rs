@@ -242,7 +242,11 @@ pub(super) fn rest_of_second(time: SystemTime) -> Duration {
     }
 }
 
-async fn copy_blob(cas: &dyn Cas, digest: Digest, file: &mut dyn Write) -> io::Result<()> {
+pub(super) async fn copy_blob(
+    cas: &dyn Cas,
+    digest: Digest,
+    file: &mut dyn Write,
+) -> io::Result<()> {
     if digest.is_empty() {
         return Ok(());
     }

@@ -12,7 +12,7 @@ use std::{
 
 use bbb_platform::run::{CLUSTER_PORT, HOME};
 use bbb_sandbox_api::{
-    ExecRoot, LoopbackPort, Network, OpenFolders, Request, Session, remove_tree,
+    ExecRoot, Limits, LoopbackPort, Network, OpenFolders, Request, Session, remove_tree,
 };
 use futures::FutureExt as _;
 use tokio::{
@@ -27,6 +27,7 @@ use crate::{
     run::{
         SANDBOX_GRACE,
         persistent::root::leftovers::{KeptPaths, Sweep, unkept_paths},
+        sandbox_config::action_limits,
     },
 };
 
@@ -38,6 +39,7 @@ pub(super) struct RunnerSandbox {
     /// Listens on [`CLUSTER_PORT`] inside the sandbox.
     pub(super) listener: TcpListener,
     network: Network,
+    limits: Limits,
     /// What the sandbox itself has added to the image.
     mount_points: BTreeSet<PathBuf>,
     all_exited: oneshot::Receiver<()>,
@@ -51,7 +53,7 @@ struct Guard {
 }
 
 impl RunnerSandbox {
-    /// Starts a sandbox in `folder`, with the image, the user and the network of `call`.
+    /// Starts a sandbox in `folder`, with the image, the user, the network and the memory of `call`.
     pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
         // The processes of a spare can go on only in a sandbox that gets its job's network later.
         if call.grant.is_spare()
@@ -73,13 +75,14 @@ impl RunnerSandbox {
         let (alive, all_exited) = oneshot::channel();
         let (sender, mut listeners) = mpsc::channel(1);
         let log = folder.part(FolderPart::Stderr);
+        let limits = limits_of(call);
         let request = Request {
             image: prepared.image_root(folder),
             user: prepared.user,
             mount_point: HOME.into(),
             network,
             loopback_port: Some(LoopbackPort { number: CLUSTER_PORT, listener: sender }),
-            limits: runners.settings.limits,
+            limits,
             guard: Some(Arc::new(Guard {
                 _folder: Arc::clone(folder),
                 _image: prepared.image.as_ref().map(|image| Arc::clone(&image.guard)),
@@ -100,7 +103,7 @@ impl RunnerSandbox {
             listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
         let listener = listener.map_err(|error| Error::fault(WHAT, error))?;
         let mount_points = changes_of_image(folder, call.kept_paths(&[])).await?;
-        Ok(Self { session, listener, network, mount_points, all_exited })
+        Ok(Self { session, listener, network, limits, mount_points, all_exited })
     }
 
     /// Leaves only Bazel's servers running, and the image as it was apart from its caches. Also
@@ -120,6 +123,7 @@ impl RunnerSandbox {
         if !servers.is_empty()
             && !survivors.has_shared_memory
             && changes_of_image(folder, kept.clone()).await?.is_subset(&self.mount_points)
+            && self.limits == limits_of(call)
             && self.connect(call).await
         {
             return Ok((self, kept));
@@ -148,6 +152,11 @@ impl RunnerSandbox {
         drop(self.session);
         let _dropped = self.all_exited.await;
     }
+}
+
+fn limits_of(Call { runners, prepared, .. }: &Call) -> Limits {
+    let enforcement = runners.sandbox.features().limits;
+    action_limits(runners.settings.limits, &prepared.loaded.options, enforcement)
 }
 
 /// The paths at which commands have changed the image, outside of `kept`.

@@ -37,7 +37,7 @@ pub(in crate::run::persistent) struct Changes {
 /// The entries that the node has put into a folder, as opposed to the tool's own.
 #[derive(Default)]
 pub(super) struct PlacedFolder {
-    /// `None` for a symlink.
+    /// `None` for a symlink, and for a file of unknown content.
     pub(super) files: HashMap<CString, Option<PlacedFile>>,
     pub(super) folders: HashMap<CString, PlacedFolder>,
     /// That of its inputs. `None` if the last update had none for it.
@@ -270,8 +270,9 @@ impl<'a> InputSync<'a> {
             file
         } else {
             self.changes.added_or_removed += 1;
-            clear(at, name)?;
-            open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?
+            let create = || open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL);
+            // Most names are free.
+            create().or_else(|_| clear(at, name).and_then(|()| Ok(create()?)))?
         };
         (self.fill)(&folder_path.join(node.name.as_str()), node, &mut file)?;
         rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;

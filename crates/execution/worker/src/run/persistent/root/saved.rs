@@ -9,7 +9,7 @@
 mod copy;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     ffi::{CStr, CString, OsStr},
     fs::{self, File},
     io::{self, Read as _},
@@ -161,8 +161,8 @@ impl CacheCopy<'_> {
         depth: usize,
     ) -> io::Result<()> {
         let is_whole = kept.is_some_and(KeptPaths::is_whole);
-        for name in names(at)? {
-            let name = name?;
+        // A folder that changes may list a name twice, and the first copy may be a symlink.
+        for name in names(at)?.collect::<io::Result<BTreeSet<_>>>()? {
             let kept = kept.and_then(|kept| kept.at(&name));
             if is_whole || kept.is_some_and(KeptPaths::is_whole) {
                 fs::create_dir_all(to)?;
