@@ -66,7 +66,7 @@ def key_of(call: Finished) -> str:
 
 async def test_a_save_has_only_caches_and_unchanged_files_keep_their_times(checkout: Checkout) -> None:
     names = ["same", "edited", "deleted", "formatted", "gone/module", "out/tracked"]
-    checkout.write({name: "1\n" for name in names})
+    checkout.write({name: "1\n" for name in names} | {".gitignore": "target\nnode_modules\nbuilt\nunnamed\n"})
     checkout.commit()
     leave = """mkdir -p ~/.cache/read-only ~/.cache/env target gone/target node_modules/.cache unnamed /tmp/tagged
         touch leftover ~/leftover ~/.cache/env/pyvenv.cfg out/built unnamed/file
@@ -76,7 +76,7 @@ async def test_a_save_has_only_caches_and_unchanged_files_keep_their_times(check
     show_times = "stat -c '%n %.9Y' same edited formatted .git/HEAD"
     main = job(checkout)
     await main.run("--keep=out", "--keep=unnamed", "--", "bash", "-ec", leave)
-    before = (await save(main, show_times)).stdout.splitlines()
+    before = (await save(main, show_times, "--apply")).stdout.splitlines()
     checkout.git("rm", "--quiet", "deleted", "gone/module", "out/tracked")
     checkout.write({"edited": "2\n"})
     checkout.commit()
@@ -85,7 +85,7 @@ async def test_a_save_has_only_caches_and_unchanged_files_keep_their_times(check
     listed = await pull_request.shell("cd; find . /tmp -name .git -prune -o -print | LC_ALL=C sort", "--keep=out")
     assert re.search(r"the save run\.\w+ of \d+ s ago starts a \w+ runner on \S+ \(add --keep=/build/checkout/unnamed ", listed.stderr)
     caches = ["", "/hard", "/read-only", "/read-only/file", "/soft"]
-    files = ["", "/edited", "/file", "/formatted", "/out", "/out/built", "/same", "/target", "/target/CACHEDIR.TAG"]
+    files = ["", "/.gitignore", "/edited", "/file", "/formatted", "/out", "/out/built", "/same", "/target", "/target/CACHEDIR.TAG"]
     temporary = ["/tmp", "/tmp/tagged", "/tmp/tagged/CACHEDIR.TAG"]
     found = [it for it in listed.stdout.split() if not re.fullmatch(r"\./\.b.*|\.", it)]
     assert found == [*(f"./.cache{it}" for it in caches), *(f"./checkout{it}" for it in files), *temporary]

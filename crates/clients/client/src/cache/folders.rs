@@ -10,7 +10,10 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, InstanceName};
-use bbb_tool_wire::{WireDigest, files::{RestoreRequest, TOOL}};
+use bbb_tool_wire::{
+    WireDigest,
+    files::{RestoreRequest, TOOL},
+};
 use http::HeaderMap;
 use tonic::transport::Channel;
 

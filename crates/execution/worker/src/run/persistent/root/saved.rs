@@ -183,9 +183,9 @@ impl CacheCopy<'_> {
                         self.sweep.clean_cache(&copy, kept)?;
                     }
                 }
-                Fate::Sent => self.folder(&folder, &below, inner, kept, deeper(depth)?)?,
-                Fate::Searched => self.folder(&folder, &below, None, kept, deeper(depth)?)?,
-                Fate::Removed => {}
+                // Only the next checkout shows whether a folder of the sent tree is still sent.
+                Fate::Removed if inner.is_none() => {}
+                _ => self.folder(&folder, &below, inner, kept, deeper(depth)?)?,
             }
         }
         File::open(to).map_or(Ok(()), |copy| copy_attributes(&at.metadata()?, &copy))
