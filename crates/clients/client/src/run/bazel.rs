@@ -139,7 +139,7 @@ impl BazelSetup {
             let is_given = command.contains(&flag) || self.always_applies(config);
             build.extend((!is_given).then(|| quoted(&flag)));
         } else {
-            // Bazel detects the runner's compiler, so its actions need the same image and processor.
+            // Bazel detects the runner's compiler, so its actions need the same image and CPU.
             let own = options.all("remote_default_exec_properties");
             for name in
                 [IMAGE, ARCH].into_iter().filter(|name| !own.iter().any(|it| it.starts_with(name)))

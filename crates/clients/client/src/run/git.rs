@@ -148,7 +148,7 @@ impl RunningGit {
         stdout_if_passed(self.feed(&input)?)
     }
 
-    /// Like [`Self::output`], for a git that searches `input`, and exits with 1 if it finds nothing.
+    /// Like [`Self::output`], for a search in `input` that exits with 1 if it finds nothing.
     pub(super) fn matches_in(self, input: &str) -> anyhow::Result<Vec<u8>> {
         let output = self.feed(input)?;
         if output.status.code() == Some(1) { Ok(Vec::new()) } else { stdout_if_passed(output) }

@@ -52,7 +52,7 @@ struct Guard {
 }
 
 impl RunnerSandbox {
-    /// Starts a sandbox in `folder`, with the image, the user, the network and the memory of `call`.
+    /// Starts a sandbox in `folder`, with the image, user, network and memory of `call`.
     pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
         const WHAT: &str = "start a runner";
         let Call { runners, prepared, options, .. } = call;
