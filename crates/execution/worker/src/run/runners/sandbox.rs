@@ -53,7 +53,7 @@ struct Guard {
 }
 
 impl RunnerSandbox {
-    /// Starts a sandbox in `folder`, with the image, the user, the network and the memory of `call`.
+    /// Starts a sandbox in `folder`, with the image, user, network and memory of `call`.
     pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
         // The processes of a spare can go on only in a sandbox that gets its job's network later.
         if call.grant.is_spare()
