@@ -1,9 +1,10 @@
 //! Text that people or their tools write: `--config`, `.bazelrc`, proxy variables, invitations,
-//! the header `traceparent`, and git's lists of files.
+//! the header `traceparent`, git's lists of files and its ignore rules, and the bundles of `run`.
 
 #![no_main]
 
 use bbb_client::{Invitation, any_git_listing};
+use bbb_git::{IgnoreRules, Member};
 use bbb_outbound::hostile::any_proxy_variable;
 use bbb_telemetry::TraceParent;
 use bbb_textfile::{assignments, bazelrc_lines, decode};
@@ -11,6 +12,11 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     any_git_listing(bytes);
+    let (rules, path) = bytes.split_at(bytes.len() / 2);
+    IgnoreRules::parse(rules).ignores(path, /* is_folder */ true);
+    for (member, content) in Member::all_in(bytes).unwrap_or_default() {
+        assert_eq!(bytes[content].len() as u64, member.size_bytes);
+    }
     let text = decode(bytes);
     any_proxy_variable(&text);
     let lines: Vec<_> = text.lines().collect();
