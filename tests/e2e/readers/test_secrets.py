@@ -75,6 +75,18 @@ def test_an_output_of_a_passing_build_is_masked(site: Site, workspace: Workspace
     assert site.ask(file["download"], site.nodes[0].headers).text == "kept <redacted> token=abc123456\n"
 
 
+def test_each_output_is_masked_also_if_it_was_up_to_date(site: Site, workspace: Workspace) -> None:
+    for target, executes in [("//:group", True), ("//:pair", False)]:
+        build = workspace.build("build", target, f"--action_env=API_TOKEN={MARK}-5", code=0)
+        assert bool(site.sql(f"SELECT action FROM actions WHERE invocation = '{build}' AND target = '//:pair'")) == executes
+        for headers in (site.nodes[0].headers, site.guest(site.share(build))):
+            pages = crawl(site, headers, [f"/i/{build}/files"], f"/i/{build}/files")
+            assert not with_text(pages, MARK)
+            shown = [path for path in with_text(pages, "paired <redacted>") if path.endswith("b.txt")]
+            warned = with_text(pages, "can still contain a secret")
+            assert any("/raw" in path for path in shown) and set(shown) & set(warned) and f"/i/{build}/files" in warned, shown
+
+
 def test_a_call_masks_its_secret_variables(site: Site, work: Path) -> None:
     folder, variables = work / "call", {**site.admin, "HOME": str(site.folder), "PATH": os.environ["PATH"]}
     subprocess.run(["git", "init", "-q", folder], check=True)

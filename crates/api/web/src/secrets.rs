@@ -30,12 +30,14 @@ const MAX_ACTIONS: usize = 32;
 const MAX_SEARCHED_ROWS: usize = 8;
 /// That search includes rows up to this long after the test, because the clocks of client and node
 /// may differ.
-const CLOCK_MARGIN_US: i64 = 5_000_000;
+pub(crate) const CLOCK_MARGIN_US: i64 = 5_000_000;
 
 const UNREADABLE: &str = "The output is hidden, because the cluster cannot read the action that \
                           names its secrets. Try again in a moment.";
 const UNRECORDED: &str = "The output appears in a moment, when the cluster has recorded the action \
                           that names its secrets.";
+const NO_WRITER_YET: &str = "The action that names this file's secrets may not be recorded yet. \
+                             The file appears some seconds after the build has ended.";
 
 /// The redaction rules for one command's output.
 #[derive(Clone, Default)]
@@ -124,6 +126,11 @@ impl Secrets {
     /// Hides all output, because the row of its action has not arrived.
     pub(crate) fn unrecorded(self) -> Self {
         Self { hidden_because: Some(UNRECORDED), ..self }
+    }
+
+    /// Hides an output of a target, because the row of its action may still arrive.
+    pub(crate) fn without_writer(self) -> Self {
+        Self { hidden_because: Some(NO_WRITER_YET), ..self }
     }
 
     /// Hides all output, after a fault has kept some secrets unknown.

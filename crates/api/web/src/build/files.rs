@@ -86,6 +86,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
         page.body(Filters::new(&request.url).text("q", "Name").suggest("target", "Target", labels))
             .body(table(&view.files.items).or(none))
             .body(view.files.links(&request.url))
+            .body(masking::limits_note())
             .body(html! { @if on_client { p.muted {
                 "Bazel uploads files only with " code { "--remote_cache" } " or " code { "--remote_executor" } "."
             } } })

@@ -156,7 +156,7 @@ fn show(
     let view = LogView { output, lines: window.paginate(lines) };
     frame::respond(request, build, tab, &view, |page| {
         page.body(html! { section {
-            @if tab == Tab::Files { h2 { (view.output.name) } }
+            @if tab == Tab::Files { h2 { (view.output.name) } (masking::limits_note()) }
             (toolbar(&request.url, &view, &search))
             @if view.lines.items.is_empty() {
                 (frame::no_rows(request, build, "lines", "The output is empty."))

@@ -1,21 +1,39 @@
 //! Finds the secrets to mask in a build's files. A file loses at least those that the build's
 //! overview masks.
 
+use std::cmp::Reverse;
 use std::ops::Range;
+use std::sync::Arc;
 
-use bbb_build_events::{File, REDACTED, Test, TestAttempt};
+use bbb_build_events::{Build, File, REDACTED, Test, TestAttempt};
+use bbb_digest::Digest;
 use bbb_html::ansi::Screen;
 use bbb_rows::Timestamp;
 use bbb_timeline::Action;
 use bbb_tracker::CALL_COMMAND;
+use maud::{Markup, html};
 
 use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
 use super::log;
 use super::markdown_report::is_final;
 use crate::error::Result;
+use crate::memo::blocking;
 use crate::request::PageRequest;
-use crate::secrets::{Secrets, TestRun};
+use crate::secrets::{CLOCK_MARGIN_US, Secrets, TestRun};
+
+/// The most targets whose earlier actions are searched for the writer of an output.
+const MAX_SEARCHED_TARGETS: usize = 4;
+/// How many of the latest rows of each of them are searched.
+const MAX_SEARCHED_ROWS: usize = 500;
+
+/// Stands on the pages that list or show a build's files.
+pub(super) fn limits_note() -> Markup {
+    html! { p.muted {
+        "A file can still contain a secret. The value of a secret variable is masked only in text, "
+        "and only if the cluster finds the action that had it."
+    } }
+}
 
 /// What to mask in the output of a test.
 pub(super) async fn of_test(request: &PageRequest, build: &Invocation, test: &Test) -> Secrets {
@@ -65,12 +83,9 @@ pub(super) async fn of_file(
     let failed = &build.events.failed_actions;
     let writer = failed.iter().find(|it| it.stdout.iter().chain(&it.stderr).any(|it| *it == file));
     if build.summary.actions.failed > 0 || test.is_none() {
-        // A row names only the first output of its action.
-        let path_end = format!("/{}", file.name);
         let blob = file.blob().map(|(_, digest)| digest);
         let is_writer = |row: &Action| {
             writer.is_some_and(|it| *it.label == *row.target)
-                || row.output.ends_with(&path_end)
                 || row.logs.iter().any(|(_, log)| Some(*log) == blob)
         };
         let actions = build.actions(&request.site).await?;
@@ -79,8 +94,71 @@ pub(super) async fn of_file(
         let digests = Vec::from_iter(rows.iter().map(|row| (row.instance.to_string(), row.digest)));
         secrets = secrets.with_actions(request, digests).await;
     }
+    let (events, wanted) = (Arc::clone(&build.events), file.clone());
+    if let Some(targets) = blocking(move || targets_with(&events, &wanted)).await? {
+        secrets = with_writers(secrets, request, build, &file, &targets).await?;
+    }
     secrets.check()?;
     Ok((console_copy(request, build, &file).await?.unwrap_or(file), secrets))
+}
+
+/// The labels of the targets that list `file` and may have written it. `None` if it is no output.
+fn targets_with(events: &Build, file: &File) -> Option<Vec<String>> {
+    events.file_sets.values().flat_map(|set| &set.files).find(|it| it.uri == file.uri)?;
+    // An action writes only below its target's package.
+    let may_write = |label: &str| {
+        let package = label.split_once("//").and_then(|(_, rest)| rest.split(':').next());
+        file.name.contains(package.unwrap_or_default())
+    };
+    let targets = (events.targets.iter())
+        .filter(|it| may_write(&it.label) && events.files(&it.outputs).any(|it| it == file));
+    Some(targets.take(MAX_SEARCHED_TARGETS).map(|it| it.label.clone()).collect())
+}
+
+/// Adds the secrets of the actions that may have written an output of these `targets`: those of
+/// the build, and for an output that Bazel found up to date, the targets' earlier ones. A row names
+/// only the first output of its action, so the actions with the most similar paths are chosen.
+async fn with_writers(
+    secrets: Secrets,
+    request: &PageRequest,
+    build: &Invocation,
+    file: &File,
+    targets: &[String],
+) -> Result<Secrets> {
+    let actions = build.actions(&request.site).await?;
+    // The rows of the builds just before this one arrive at about the same time as its own.
+    let expects_rows = !is_final(build) || build.live && !build.is_indexed();
+    if expects_rows && actions.all.iter().all(|row| below_root(&row.output) != file.name) {
+        return Ok(secrets.without_writer());
+    }
+    let rank = |target: &str, output: &str| {
+        let pairs = below_root(output).bytes().zip(file.name.bytes());
+        let common_bytes = pairs.take_while(|(one, other)| one == other).count();
+        Reverse((targets.iter().any(|it| it == target), common_bytes))
+    };
+    let mut own = Vec::from_iter(&actions.all);
+    own.sort_by_cached_key(|it| {
+        (below_root(&it.output) != file.name, rank(&it.target, &it.output))
+    });
+    let own = Vec::from_iter(own.iter().map(|row| (row.instance.to_string(), row.digest)));
+
+    let end_us = build.summary.end_ms().saturating_mul(1000);
+    let before = Some(Timestamp(end_us.saturating_add(CLOCK_MARGIN_US)));
+    let mut earlier = Vec::new();
+    for label in targets {
+        // A guest's own index is empty. Nothing of these rows is shown.
+        earlier.extend(request.site.index.target_actions(label, before, MAX_SEARCHED_ROWS).await?);
+    }
+    earlier.sort_by_cached_key(|row| (rank(&row.target, &row.output), Reverse(row.ts.0)));
+    let earlier: Vec<(String, Digest)> = (earlier.iter())
+        .filter_map(|row| Some((row.instance.clone(), bbb_action_diff::action_digest(row)?)))
+        .collect();
+    Ok(secrets.with_actions(request, own).await.with_actions(request, earlier).await)
+}
+
+/// An action's output as build events name it, which is without `bazel-out/CONFIGURATION/bin`.
+fn below_root(output: &str) -> &str {
+    output.splitn(4, '/').nth(3).unwrap_or(output)
 }
 
 /// If `file` is the output of a failed action, Bazel's console has a copy. Returns that copy if it
