@@ -9,8 +9,8 @@ pub(crate) struct Speedup(&'static str);
 
 /// Divides the waits of compaction, and with them its margin of safety.
 pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
-/// Divides the deadline of a bucket operation, the interval at which certificates are read again,
-/// and the time for which a job holds its runner.
+/// Divides the deadline of a bucket operation, the intervals at which certificates and the host's
+/// tools are read again, and the time for which a job holds its runner.
 pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
 /// Divides the time for which the tag of an image is not looked up again.
 pub(crate) const TAGS: Speedup = Speedup("BBB_TEST_TAG_SPEEDUP");

@@ -9,13 +9,13 @@ use std::{
 use bbb_platform::WRONG_DEFAULT_IMAGE;
 use bbb_scheduler::{Snapshot, WorkerState, is_external};
 use bbb_sync::lock;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     NodeHealth,
     findings::{Finding, MAX_NAMED, joined},
     kinds::{self, FindingKind},
-    tools,
+    tools::{self, ToolUpdates},
 };
 use crate::node::scheduler_handle::SchedulerHandle;
 
@@ -54,6 +54,7 @@ pub(super) struct Fleet {
 
 /// Reports on the workers until the future is dropped.
 pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
+    let mut updates = ToolUpdates::default();
     loop {
         sleep(CHECK_EVERY).await;
         let local_snapshot = scheduler.snapshot_if_leader().await;
@@ -63,7 +64,8 @@ pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
             None => scheduler.dispatch().snapshot().await,
         };
         let Ok(snapshot) = snapshot else { continue };
-        let fleet = Fleet::of(&snapshot, is_leader);
+        updates.note(snapshot.workers.iter().map(|worker| &worker.offer), Instant::now());
+        let fleet = Fleet::of(&snapshot, &updates, is_leader);
         for (kind, cause) in &fleet.leader_findings {
             health.report(kind, cause.clone().filter(|_| is_leader));
         }
@@ -72,14 +74,15 @@ pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
 }
 
 impl Fleet {
-    fn of(snapshot: &Snapshot, is_leader: bool) -> Self {
+    fn of(snapshot: &Snapshot, updates: &ToolUpdates, is_leader: bool) -> Self {
         let Snapshot { workers, queued, executing, .. } = snapshot;
         let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
         let external = active.clone().filter(|offer| is_external(&offer.name));
         // A worker with the wrong default image gets no action without an image, so its tools are
         // not compared.
-        let using_default_tools =
-            active.clone().filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE));
+        let using_default_tools = active
+            .clone()
+            .filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE) && !updates.is_recent(it));
         let quarantined =
             workers.iter().filter_map(|it| Some((&it.offer.name, it.quarantine_reason.as_ref()?)));
         let causes = |kind: &FindingKind| {

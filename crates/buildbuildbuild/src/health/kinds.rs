@@ -216,7 +216,7 @@ pub(crate) const TOOLS_DIFFER: FindingKind = FindingKind {
     state: HealthState::Degraded("tools differ"),
     severity: Severity::Warning,
     title: "Workers of one pool have different tools, so the result of an action without an image depends on its worker",
-    remedy: "Give them the same --default_image, or install the same packages and restart them, or part them by --pool=NAME.",
+    remedy: "Give them the same --default_image, or install the same packages, or part them by --pool=NAME.",
 };
 
 pub(crate) const WORKER_OUT: FindingKind = FindingKind {
@@ -350,7 +350,7 @@ pub(crate) const SHARED_PORTS: FindingKind = FindingKind {
     id: "shared_ports",
     state: HealthState::Degraded("shared ports"),
     severity: Severity::Warning,
-    title: "Tests and scripts that ask for ports of their own get the host's on {nodes}, so they run one at a time",
+    title: "There is no bridge network on {nodes}: tests and scripts that ask for one share the host's ports and run one at a time, and the permission internet gives runners no network",
     remedy: "Install slirp4netns on the worker's PATH, and give the worker namespaces and access to /dev/net/tun. The next such action tries again.",
 };
 

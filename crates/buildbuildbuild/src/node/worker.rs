@@ -17,7 +17,8 @@ use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUN
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
 use bbb_worker::{
-    CallDrain, ClusterProxy, Coordinator, Executor, LocalExecutor, RetryTerminated, Slots,
+    CallDrain, ClusterProxy, Coordinator, Executor, HostTools, LocalExecutor, RetryTerminated,
+    Slots,
 };
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
@@ -118,6 +119,8 @@ pub(super) async fn start_executor(
         start_images(settings, &features, cluster.image_source, images_folder, disk, groups)?;
     let (input_layer, layer_refused) = layer_settings(settings, disk, &sandbox).await;
     let mut worker = worker_settings(settings, &folder, offer, memory);
+    let interval = crate::flags::test_timers::TIMEOUTS.shorten(HostTools::INTERVAL);
+    worker.host_tools = Some(HostTools::follow("/usr".into(), interval, &groups.cleaning));
     let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = features.mode == Mode::Namespaces && !settings.sandbox_network;
     let sandbox_flags = sandbox_flags(settings, features.mode);
@@ -238,7 +241,6 @@ fn worker_settings(
     worker.download_concurrency = settings.download_concurrency;
     worker.staging_metadata_bytes = memory.staging_metadata_bytes;
     worker.offered = offer.platform.clone();
-    worker.host_tools = Some(offer.tools.clone());
     worker.default_image.clone_from(&settings.images.default);
     worker.persistent_workers = settings.actions.persistent_workers;
     worker.memory_bytes = offer.capacity.memory_bytes;

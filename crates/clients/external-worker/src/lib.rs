@@ -219,6 +219,10 @@ impl<E: Executor> Executor for Killable<E> {
     fn unfinished_saves(&self) -> usize {
         self.executor.unfinished_saves()
     }
+
+    fn tools(&self) -> Option<String> {
+        self.executor.tools()
+    }
 }
 
 impl<E: Executor> fmt::Display for Killable<E> {

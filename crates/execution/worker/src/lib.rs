@@ -49,7 +49,7 @@ pub use load::LoadedAction;
 pub use local::LocalExecutor;
 pub use member::{BackgroundHistory, NodeCoordinator, ResultWriter, ToolChecks};
 pub use note::Note;
-pub use run::host_tools::host_tools;
+pub use run::host_tools::{HostTools, host_tools};
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };

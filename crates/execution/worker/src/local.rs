@@ -18,6 +18,7 @@ use bbb_scheduler::{Outcome, Progress, RunnerState, Task};
 use bbb_staging::{LayerBudget, StagingChoice};
 
 use crate::{
+    HostTools,
     coordinator::Coordinator,
     error::{Error, within},
     executor::{Executor, TaskReporter},
@@ -410,6 +411,11 @@ impl<S: Stager, R: CommandRunner> Executor for LocalExecutor<S, R> {
 
     fn unfinished_saves(&self) -> usize {
         self.runners.as_ref().map_or(0, |runners| runners.unfinished_saves())
+    }
+
+    fn tools(&self) -> Option<String> {
+        let Settings { default_image, host_tools, .. } = &self.settings;
+        host_tools.as_ref().filter(|_| default_image.is_none()).map(HostTools::current)
     }
 
     /// Stages the task and drops the exec root, which leaves its inputs in the local caches.

@@ -399,7 +399,7 @@ fn metadata(
             "input_times",
             finished.prepared.task().submission.has_distinct_times.then_some("distinct"),
         ),
-        ("host_tools", settings.host_tools.as_deref().filter(|_| image.is_none())),
+        ("host_tools", finished.prepared.host_tools()),
         ("causes", notes.map(|it| &*it.causes)),
         ("circumstances", notes.map(|it| &*it.circumstances)),
     ];

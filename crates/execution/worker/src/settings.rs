@@ -6,6 +6,8 @@ use std::{path::PathBuf, time::Duration};
 use bbb_sandbox_api::Limits;
 use bbb_scheduler::Platform;
 
+use crate::HostTools;
+
 /// How a worker runs actions.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -55,7 +57,7 @@ pub struct Settings {
     /// The platform properties that the worker offers.
     pub offered: Platform,
     /// The fingerprint of the machine's tools, for the results of actions without an image.
-    pub host_tools: Option<String>,
+    pub host_tools: Option<HostTools>,
     /// The image of actions that name none, as the worker offers it.
     pub default_image: Option<String>,
     /// How many persistent workers may run; 0 for none.

@@ -19,6 +19,7 @@ use bbb_staging::{BlobSources, Sharing, Staging, StagingChoice, StagingRequest};
 
 use self::{damage_check::DiskDamageCheck, policy::StagingPolicy, prepared::PreparedAction};
 use crate::{
+    HostTools,
     coordinator::Coordinator,
     error::{Error, within},
     executor::TaskReporter,
@@ -169,7 +170,11 @@ impl InputStager {
                 Err(error) => return Err(loaded.staging_error(error).await),
             };
             let staged = Staged { needed_bytes: needed_bytes(&loaded), fetched_bytes };
-            Ok(PreparedAction::new(Arc::new(loaded), inputs, staged, folder, damage_check))
+            let mut prepared =
+                PreparedAction::new(Arc::new(loaded), inputs, staged, folder, damage_check);
+            prepared.tools_at_start =
+                self.policy.settings.host_tools.as_ref().map(HostTools::current);
+            Ok(prepared)
         })
         .await
     }

@@ -22,7 +22,9 @@ use bbb_lifecycle::TaskGroup;
 use bbb_process_sandbox::ProcessSandbox;
 use bbb_sandbox_api::Sandbox;
 use bbb_scheduler::{Demand, WorkerOffer};
-use bbb_worker::{LocalExecutor, Settings, default_prefetch, host_tools, stop_inheritance};
+use bbb_worker::{
+    HostTools, LocalExecutor, Settings, default_prefetch, host_tools, stop_inheritance,
+};
 use tracing_subscriber::EnvFilter;
 
 pub(crate) use flags::Args;
@@ -75,7 +77,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     };
     let mut settings = settings(&name, &disk)?;
     settings.offered = offer.platform.clone();
-    settings.host_tools = Some(offer.tools.clone());
+    settings.host_tools = Some(HostTools::follow("/usr".into(), HostTools::INTERVAL, &tasks));
     settings.memory_bytes = capacity.memory_bytes;
     let xcodes = args.xcodes();
     for xcode in xcodes.list() {

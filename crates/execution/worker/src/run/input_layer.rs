@@ -152,7 +152,7 @@ impl FinishedCommand {
     fn tools_identity(&self, settings: &Settings) -> Option<String> {
         let has_digest = |image: &&String| image.contains("@sha256:");
         if self.prepared.image.is_none() {
-            return settings.host_tools.clone().filter(|tools| !tools.is_empty());
+            return self.prepared.host_tools().filter(|tools| !tools.is_empty()).map(str::to_owned);
         }
         match &self.prepared.loaded.options.image {
             Some(own_image) => has_digest(&own_image).then(String::new),

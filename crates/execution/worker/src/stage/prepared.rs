@@ -49,6 +49,8 @@ pub struct PreparedAction {
     /// Set while the command runs, if it takes counted resources.
     pub(crate) devices: Option<Arc<DeviceGrant>>,
     pub(crate) network: Network,
+    /// The fingerprint of the host's tools when the action was staged.
+    pub(crate) tools_at_start: Option<String>,
     /// Set while the command runs, if it may open ports of the host.
     pub(crate) ports: Option<Arc<PortGrant>>,
     /// The folders of `--sandbox_cache`, if the command gets them.
@@ -79,11 +81,17 @@ impl PreparedAction {
             persistent_worker: None,
             devices: None,
             network: Network::Loopback,
+            tools_at_start: None,
             ports: None,
             cache: None,
             folder,
             damage_check,
         }
+    }
+
+    /// The fingerprint of the tools with which the command began, unless it runs in an image.
+    pub(crate) fn host_tools(&self) -> Option<&str> {
+        self.tools_at_start.as_deref().filter(|_| self.image.is_none())
     }
 
     pub(crate) fn task(&self) -> &Task {

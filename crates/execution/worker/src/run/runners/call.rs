@@ -147,6 +147,7 @@ impl Call {
         let key = RunnerKey {
             owner: grant.owner.clone(),
             image: image.map(|image| image.manifest),
+            host_tools: prepared.host_tools().map(str::to_owned),
             user: prepared.user,
             network: prepared.network,
         };

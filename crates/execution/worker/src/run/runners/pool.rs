@@ -48,6 +48,7 @@ pub(super) struct RunnerKey {
     /// See [`CallGrant::owner`]. That of a spare is followed by the key of its save.
     pub(super) owner: String,
     pub(super) image: Option<Digest>,
+    pub(super) host_tools: Option<String>,
     pub(super) user: User,
     pub(super) network: Network,
 }

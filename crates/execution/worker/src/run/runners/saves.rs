@@ -107,7 +107,7 @@ impl Call {
         let fields = serde_json::json!([
             submission.key.instance.as_str(),
             self.options.repository,
-            image.or_else(|| self.runners.settings.host_tools.clone()),
+            image.or_else(|| prepared.host_tools().map(str::to_owned)),
             std::env::consts::ARCH,
             [prepared.user.uid, prepared.user.gid],
             submission.trust_epoch,

@@ -24,6 +24,7 @@ fn begin(pool: &TestPool, call: TestCall) -> (BusyEntry<&'static str>, Found<&'s
         key: RunnerKey {
             owner: "ci".into(),
             image: None,
+            host_tools: None,
             user: User::DEFAULT,
             network: Network::Loopback,
         },
