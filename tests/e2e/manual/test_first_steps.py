@@ -77,6 +77,11 @@ def test_own_key(machine: Machine, s3: str, node: Block) -> None:
     machine.environment |= another_node(machine, 1)
     machine.start(node.take().splitlines()[-1])
     first.expect("Member joined")
+    secret = machine.read(f"{machine.home}/node.env").strip().rpartition("=")[2]
+    for port in (1234, 1235):
+        executor = f"--remote_executor=grpc://HOST:{port}"
+        assert "UNAUTHENTICATED" in machine.build(executor, "|| true")
+        assert "1 remote." in machine.build(executor, f"--remote_header=x-key={secret}")
 
 
 @release

@@ -132,13 +132,16 @@ impl BrowserAccess {
     /// A web site can point its own name at 127.0.0.1 (DNS rebinding), and so read a node that
     /// relies on listening on loopback. It can do that only with a name from the public DNS, so
     /// names without a dot, `*.localhost`, IP addresses and the configured public host are allowed.
-    /// With TLS, the certificate prevents the attack.
+    /// With TLS, the certificate prevents the attack. A container cannot see that its port is
+    /// published only on loopback, so a public URL on loopback counts too.
     pub(crate) fn allows_host(&self, host: &Authority) -> bool {
-        if !self.loopback || self.tls {
+        let public = self.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
+        let is_loopback =
+            self.loopback || public.as_ref().and_then(Uri::host).is_some_and(is_local);
+        if !is_loopback || self.tls {
             return true;
         }
         let name = host.host().trim_end_matches('.').to_ascii_lowercase();
-        let public = self.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
         !name.contains('.')
             || name.ends_with(".localhost")
             || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
@@ -155,8 +158,7 @@ impl BrowserAccess {
 
     /// Whether browsers treat pages from `host` as a secure context: HTTPS, or their own machine.
     pub(crate) fn is_secure_context(&self, host: &Authority) -> bool {
-        self.base_url(host).starts_with("https:")
-            || ["localhost", "127.0.0.1", "[::1]"].contains(&host.host())
+        self.base_url(host).starts_with("https:") || is_local(host.host())
     }
 
     /// The start of absolute links for a visitor who asked `host`.
@@ -175,4 +177,9 @@ impl BrowserAccess {
         let seconds = lifetime.as_secs();
         format!("{name}={value}; Max-Age={seconds}; Path=/; HttpOnly; SameSite=Lax{secure}")
     }
+}
+
+/// Whether a browser reaches its own machine under this name.
+fn is_local(host: &str) -> bool {
+    ["localhost", "127.0.0.1", "[::1]"].contains(&host)
 }

@@ -148,6 +148,18 @@ fn unprotected_loopback_refuses_foreign_names() {
 }
 
 #[test]
+fn a_container_with_a_public_url_on_loopback_refuses_foreign_names() {
+    let allows = |url: &str, host: &str| {
+        let access = BrowserAccess { public_url: Some(url.into()), ..BrowserAccess::default() };
+        access.allows_host(&host.parse().unwrap())
+    };
+    for url in ["http://localhost:1234", "http://127.0.0.1:1234", "http://[::1]:1234"] {
+        assert!(allows(url, "localhost:1234") && !allows(url, "a.example:1234"), "{url}");
+    }
+    assert!(allows("http://builds.example", "a.example"));
+}
+
+#[test]
 fn forms_must_come_from_the_same_origin() {
     let host = Authority::from_static("node:1234");
     let allows = |origin| BrowserAccess::default().allows_origin(&headers("origin", origin), &host);
