@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 /// Where `deploy` puts the roster, as JSON.
 pub(crate) const FILE: &str = "/etc/buildbuildbuild/roster";
 
+/// The last component of [`FILE`].
+pub(crate) fn file_name() -> &'static str {
+    FILE.rsplit('/').next().unwrap_or(FILE)
+}
+
 /// The machines as of one run of `deploy`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Roster {

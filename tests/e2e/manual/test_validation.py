@@ -1,4 +1,4 @@
-"""Every block is validated in both tiers, whoever runs it. A misspelling in a page fails the suite."""
+"""Every block is validated in both tiers, whichever suite runs it. A misspelling in a page fails the suite."""
 
 from dataclasses import replace
 

@@ -113,7 +113,7 @@ fn draw_share(request: &PageRequest, link: &ShareLink, chosen_days: u32) -> Page
                 }
                 (lifetimes.segmented("Valid for"))
             } @else {
-                p { "These pages need no sign-in. Whoever can connect to the node can open this build and every other." }
+                p { "These pages need no sign-in. Anyone who can connect to the node can open this build and every other." }
             }
             (command(&link.url))
             @if request.site.access.client_certificates {

@@ -420,9 +420,9 @@ fn instructions(
         ),
     };
     format!(
-        "Wrote {}, whose files contain secrets. The settings are in {}.\n{notes}\n{next}\n",
-        quoted(dir),
-        path(SETTINGS)
+        "Wrote {}, whose files contain secrets. The settings for all machines are in {SETTINGS}, \
+         and those for this machine in {THIS_MACHINE}.\n{notes}\n{next}\n",
+        quoted(dir)
     )
 }
 

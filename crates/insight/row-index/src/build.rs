@@ -269,7 +269,7 @@ pub(crate) fn with_status(db: &Connection, mut build: Build) -> rusqlite::Result
 fn update_listing(db: &Connection, invocation: &str) -> rusqlite::Result<()> {
     let summary = read_summary(db, invocation)?;
     let instances = summary.as_ref().map(InvocationSummary::instances).unwrap_or_default();
-    let contested = summary.as_ref().filter(|summary| summary.strangers().next().is_some());
+    let contested = summary.as_ref().filter(|summary| summary.non_owner_totals().next().is_some());
     owners::replace(db, invocation, contested.into_iter().flat_map(InvocationSummary::owners))?;
     let builds = summary.map(InvocationSummary::into_builds).unwrap_or_default();
     let former = repeated_ids::replace(db, invocation, &builds)?;

@@ -333,7 +333,7 @@ impl Snapshot {
             if let Some(instances) = instances {
                 rows.retain(|row| restriction::is_visible(row, &instances));
             }
-            owners.detach_strangers(&mut rows);
+            owners.detach_non_owners(&mut rows);
             attempts.assign(&mut rows);
             repeated_ids::normalize_test_rows(&mut rows);
             Ok(rows)

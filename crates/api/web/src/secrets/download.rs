@@ -3,6 +3,7 @@
 //! A log gets all rules. In other text, only the known values of secrets are replaced, because the
 //! rules that go by a name would damage sources and outputs that hold no secret.
 
+use bbb_build_events::REDACTED;
 use bbb_store::Error;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, Fuse};
@@ -14,7 +15,6 @@ use crate::memo::blocking;
 
 /// The least size of a piece, unless the file ends.
 const PIECE_BYTES: usize = 1 << 20;
-const MASK: &str = "<redacted>";
 const XML_MASK: &str = "&lt;redacted&gt;";
 
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, Error>>;
@@ -63,15 +63,17 @@ impl FileMask {
     /// The masked start of `piece`, and the rest, in which a secret may have begun.
     fn split(&self, mut piece: Vec<u8>, is_last: bool) -> (Vec<u8>, Vec<u8>) {
         let rest = piece.split_off(if is_last { piece.len() } else { self.cut(&piece) });
+        let plain = format!("{REDACTED}>");
         if let Some(values) = &self.values {
-            let mask = if self.is_xml { XML_MASK } else { MASK };
+            let mask = if self.is_xml { XML_MASK } else { &plain };
             piece = values.replace_all(&piece, mask.as_bytes()).into_owned();
         }
         if self.is_log {
             let text = self.secrets.output(&piece);
             // Bytes that are not UTF-8 stay, unless the rules have changed the piece.
             if text != String::from_utf8_lossy(&piece) {
-                piece = if self.is_xml { text.replace(MASK, XML_MASK) } else { text }.into_bytes();
+                piece =
+                    if self.is_xml { text.replace(&plain, XML_MASK) } else { text }.into_bytes();
             }
         }
         (piece, rest)
@@ -102,13 +104,13 @@ mod tests {
     async fn masks_a_secret_that_lies_across_pieces_and_loses_nothing() {
         let start = "a line\n".repeat(PIECE_BYTES / 7);
         let log = format!("{start}API_TOKEN=made-up-4242\n{start}no line break");
-        let expected = log.replace("made-up-4242", MASK);
+        let expected = log.replace("made-up-4242", "<redacted>");
         assert!(sent("test.log", log.as_bytes(), "").await == expected.as_bytes());
 
         let password = "two lines\nof a password";
         for before in [PIECE_BYTES - 12, PIECE_BYTES - MAX_VALUE_BYTES - 12] {
             let text = format!("{}{password}{}", "x".repeat(before), "y".repeat(PIECE_BYTES));
-            let expected = text.replace(password, MASK);
+            let expected = text.replace(password, "<redacted>");
             assert!(sent("out", text.as_bytes(), password).await == expected.as_bytes());
         }
     }

@@ -30,16 +30,13 @@ pub(super) fn protect(
         return Ok(None);
     }
     refuse_to_end_admin_secret(folder, nodes)?;
-    let port = |node: &Installed| {
-        node.variables.get("BBB_PORT").and_then(|it| it.parse().ok()).unwrap_or(1234)
-    };
     let has_other_server = |node: &&Installed| {
         let old = node.record.as_ref().and_then(|record| record.server.as_ref());
         old.zip(folder.server.as_ref()).is_some_and(|(old, new)| old != new)
     };
     let has_tls = folder.flags.tls_cert.is_some();
     let changes = [
-        (nodes.iter().all(|node| port(node) != folder.needs.port), "the port"),
+        (nodes.iter().all(|node| node.port() != folder.needs.port), "the port"),
         (nodes.iter().all(has_other_server), "the clients' address in admin.env"),
         (
             nodes.iter().all(|it| it.variables.contains_key("BBB_TLS_CERT") != has_tls),
@@ -53,7 +50,7 @@ pub(super) fn protect(
              on, run deploy --switch"
         );
     }
-    let old_ending = format!(":{}", port(nodes[0]));
+    let old_ending = format!(":{}", nodes[0].port());
     if let Some(start) = folder.server.as_ref().and_then(|it| it.strip_suffix(&old_ending)) {
         folder.server = Some(format!("{start}:{}", folder.needs.port));
     }

@@ -260,6 +260,11 @@ pub(super) fn copy_name(variable: &str) -> String {
     variable.trim_start_matches("BBB_").to_lowercase()
 }
 
+/// The flag that a variable sets, such as `redact` for `BBB_REDACT_2`.
+pub(super) fn flag_of(variable: &str) -> String {
+    copy_name(variable.trim_end_matches(|it: char| it.is_ascii_digit() || it == '_'))
+}
+
 fn read_list(path: &Path) -> anyhow::Result<MachineList> {
     match read_text(path) {
         Ok(text) => text.parse().with_context(|| path.display().to_string()),

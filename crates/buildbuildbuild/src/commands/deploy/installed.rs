@@ -9,7 +9,7 @@ use super::{
     plan::HEADER,
     worker,
 };
-use crate::roster::Roster;
+use crate::roster::{self, Roster};
 
 const PACKAGED_PROGRAM: &str = "/usr/bin/buildbuildbuild";
 
@@ -57,13 +57,18 @@ impl Installed {
         !self.variables.is_empty() && !self.is_worker()
     }
 
+    /// The port for clients, by the node's settings.
+    pub(super) fn port(&self) -> u16 {
+        self.variables.get("BBB_PORT").and_then(|it| it.parse().ok()).unwrap_or(1234)
+    }
+
     /// The last is the one whose settings the machine has.
     pub(super) fn deploys(&self) -> &[DeployId] {
         self.record.as_ref().map_or(&[], |record| &record.deploys)
     }
 
     pub(super) fn roster(&self) -> Option<Roster> {
-        serde_json::from_slice(self.files.get("roster")?).ok()
+        serde_json::from_slice(self.files.get(roster::file_name())?).ok()
     }
 
     /// Fails if another `deploy` is at work on the machine.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use super::{
     binary::Binary,
-    folder::{Files, Folder, copy_name},
+    folder::{Files, Folder, copy_name, flag_of},
     history::Record,
     node::Reached,
     session::{FILES_FOLDER, STAGE},
@@ -170,13 +170,10 @@ fn changed_variables(
     old: &BTreeMap<String, String>,
     new: &BTreeMap<String, String>,
 ) -> Vec<String> {
-    let shown = |name: &str, value| match name.strip_prefix("BBB_") {
-        _ if name == worker::TOKEN => "a token".to_owned(),
-        Some(flag) => {
-            let flag = flag.trim_end_matches(|it: char| it.is_ascii_digit() || it == '_');
-            without_secret(&flag.to_lowercase(), value)
-        }
-        None => without_secret(name, value),
+    let shown = |name: &str, value| match name {
+        worker::TOKEN => "a token".to_owned(),
+        _ if name.starts_with("BBB_") => without_secret(&flag_of(name), value),
+        _ => without_secret(name, value),
     };
     let changed = new.iter().filter_map(|(name, value)| match old.get(name) {
         None => Some(format!("{name} is set to {}", shown(name, value))),

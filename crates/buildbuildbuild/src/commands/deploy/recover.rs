@@ -211,8 +211,7 @@ fn update_admin_file(
     }
     let server = folder.server.clone().unwrap_or_else(|| {
         let scheme = if variable("BBB_TLS_CERT").is_some() { "grpcs" } else { "grpc" };
-        let port = variable("BBB_PORT").and_then(|port| port.parse().ok()).unwrap_or(1234);
-        format!("{scheme}://{}", with_port(&machine.host, port))
+        format!("{scheme}://{}", with_port(&machine.host, installed.port()))
     });
     let secret = header.and_then(|it| Some(it.split_once('=')?.1));
     let ca = std::path::absolute(folder.dir.join(CA))?;

@@ -13,7 +13,7 @@ use super::{
     plan::Step,
     removal::Removal,
 };
-use crate::roster::{Roster, RosterEntry};
+use crate::roster::{self, Roster, RosterEntry};
 
 /// Nodes that do not run or fail come first, so that capacity grows before it shrinks. Among the
 /// others, those without slots come first, so that one of them is the oldest and leads in the end.
@@ -110,7 +110,7 @@ pub(super) async fn publish(node: &mut Node, roster: &Roster) -> anyhow::Result<
         let bytes = serde_json::to_vec(roster)?;
         let sent = machine.session.send("publish", &bytes).await;
         sent.map_err(|error| error.context(machine.session.to_string()))?;
-        machine.installed.files.insert("roster".to_owned(), bytes);
+        machine.installed.files.insert(roster::file_name().to_owned(), bytes);
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use bbb_client::{ServerArgs, WorkerServer};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    folder::{Files, Folder, copy_name},
+    folder::{Files, Folder, copy_name, flag_of},
     installed::Installed,
     machines::ListedMachine,
     plan::SLOTS,
@@ -62,10 +62,9 @@ pub(super) fn settings(
     installed: &Installed,
 ) -> anyhow::Result<(Vec<Variable>, Files)> {
     let is_shared = |Variable { name, value, .. }: &&Variable| {
-        let flag = copy_name(name);
-        let flag = flag.trim_end_matches(|it: char| it.is_ascii_digit() || it == '_');
+        let flag = flag_of(name);
         let is_for_nodes = flag == "node_name" || name == SLOTS && value == "0";
-        name.starts_with("BBB_") && WORKER_FLAGS.contains(&flag) && !is_for_nodes
+        name.starts_with("BBB_") && WORKER_FLAGS.contains(&flag.as_str()) && !is_for_nodes
     };
     let mut variables = Vec::from_iter(folder.variables.iter().filter(is_shared).cloned());
     let server =

@@ -154,7 +154,7 @@ fn result(exit_code: i32) -> ActionResult {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_serves_pending_blobs_whoever_owns_them() {
+async fn every_node_serves_pending_blobs_of_any_owner() {
     let rig = with_writers(&["a"]).await;
     let mut blobs = vec![rig.blob_of(&["b", "c"], 300_000)];
     for owners in [["a", "b"], ["b", "a"], ["b", "c"], ["c", "b"]] {

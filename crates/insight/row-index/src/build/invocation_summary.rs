@@ -25,7 +25,7 @@ pub(crate) struct InvocationSummary {
     pub(crate) row: InvocationRow,
     /// Whether `row` is made from action rows, for lack of build events.
     synthesised: bool,
-    /// The sums of the action rows of all attempts, whoever has sent them.
+    /// The sums of the action rows of all attempts, from all identities.
     totals: ActionTotals,
     /// The parts of `totals` that verified identities have sent.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -118,7 +118,7 @@ impl InvocationSummary {
     }
 
     /// The sums of the other identities, if the build events have verified owners.
-    pub(super) fn strangers(&self) -> impl Iterator<Item = ActionTotals> {
+    pub(super) fn non_owner_totals(&self) -> impl Iterator<Item = ActionTotals> {
         let is_owned = !self.synthesised && self.owners().all(|owner| !owner.is_empty());
         let others = (self.by_identity.iter())
             .filter(move |(identity, _)| is_owned && self.owners().all(|owner| owner != *identity));
@@ -128,7 +128,7 @@ impl InvocationSummary {
     /// The sums of the action rows of all attempts.
     pub(crate) fn own_totals(&self) -> ActionTotals {
         let mut totals = self.totals;
-        self.strangers().for_each(|part| totals.subtract(part));
+        self.non_owner_totals().for_each(|part| totals.subtract(part));
         totals
     }
 

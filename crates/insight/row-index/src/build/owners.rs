@@ -32,7 +32,7 @@ impl Owners {
     }
 
     /// Clears the `invocation` of each row whose verified identity does not own that id.
-    pub(crate) fn detach_strangers(&self, rows: &mut [AnyRow]) {
+    pub(crate) fn detach_non_owners(&self, rows: &mut [AnyRow]) {
         for row in rows.iter_mut().filter(|_| !self.0.is_empty()) {
             if let Some(owners) = invocation_of(row).and_then(|id| self.0.get(id))
                 && let Some(Value::Text(identity)) =
