@@ -112,7 +112,7 @@ async def until_no_runner_is_held(node: Node) -> None:
 async def until_spares(node: Node, count: int, timeout_s: float = 60) -> None:
     async def are_ready() -> bool:
         runners = json.loads((await node.get("/status.json"))[1])["runners"]
-        return sum(it["identity"] == "spare" and not it["busy"] for it in runners) >= count
+        return len([it for it in runners if it["identity"] == "spare" and not it["busy"]]) >= count
 
     await wait_until(f"{count} spares are ready", are_ready, timeout_s)
 
@@ -121,7 +121,8 @@ async def until_saved(checkout: Checkout, saving: Awaitable[Finished], timeout_s
     """Waits for a call with --save, and for the end of its upload."""
     began_ms = time.time() * 1000
     call = await saving
-    assert (found := re.search(r"stor(?:ed|ing) the save (\S+)", call.stderr)), call.stderr
+    found = re.search(r"stor(?:ed|ing) the save (\S+)", call.stderr)
+    assert found, call.stderr
     url = checkout.environment["BBB_SERVER"].replace("grpc", "http")
     headers = ["-H", f"Authorization: Bearer {token}"] if (token := checkout.environment.get("BBB_TOKEN")) else []
     question = json.dumps({"key": found[1], "fallbacks": [], "paths": []})

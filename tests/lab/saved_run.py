@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import re
 import shutil
 import statistics
 import subprocess
@@ -49,8 +50,9 @@ def go(source: Path, tools: Path) -> Project:
     shutil.copytree(vendored / "ianlancetaylor/demangle", source / "demangle")
     demangle = "github.com/ianlancetaylor/demangle"
     (source / "demangle/go.mod").write_text(f"module {demangle}\ngo 1.24\n")
-    (source / "go.mod").write_text(f"module github.com/google/pprof\ngo 1.24\nrequire {demangle} v0.0.0\nreplace {demangle} => ./demangle\n")
-    (source / "main.go").write_text('package main\nimport "github.com/google/pprof/driver"\nfunc main() { driver.PProf(&driver.Options{}) }\n')
+    needs = f"require {demangle} v0.0.0\nreplace {demangle} => ./demangle\n"
+    (source / "go.mod").write_text(f"module github.com/google/pprof\ngo 1.24\n{needs}")
+    (source / "main.go").write_text('package main\nimport "github.com/google/pprof/driver"\nfunc main() { driver.PProf(nil) }\n')
     script = f"GOPROXY=off GOTOOLCHAIN=local go build -toolexec={tools}/mark -o out/pprof"
     return Project("Go: pprof", "internal/driver/cli.go", script, [show(CLIENTS / "go", tools / "go")])
 
@@ -127,7 +129,7 @@ async def measure(name: str, binary: Path, folder: Path) -> None:
             await cluster.stop_all()
             await cluster.start(nodes)
             new.append(await pull_request("the save "))
-        size = saved.stderr.rsplit(" of ", 2 if "of which" in saved.stderr else 1)[1].split(" in ")[0].rstrip(",")
+        [size] = re.findall(r"the save \S+ of (\S+ \w+)", saved.stderr)
         print(f"| {project.title} | {size} | {' | '.join(f'{statistics.median(it):.1f} s' for it in (cold, new, spare))} |", flush=True)
     finally:
         await cluster.close()

@@ -33,7 +33,7 @@ def calls(text: str) -> Iterator[list[str]]:
     """The command lines of our programs."""
     if text.startswith("--"):
         text = f"buildbuildbuild {text}"
-    for variable, flag in re.findall(r"^(\w+)=(--\S+)$", text, re.MULTILINE):
+    for variable, flag in re.findall(r"^(\w+)=(--\S+)$", text, re.MULTILINE) + re.findall(r"\b([A-Z]+): .*?(--\w+)", text):
         text = text.replace(f"${variable}", flag)
     for words in simple_commands(text.replace("cargo run --", "buildbuildbuild")):
         if words[0] == "kubectl" and "--" in words:

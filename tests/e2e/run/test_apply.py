@@ -122,3 +122,9 @@ async def test_random_changes_on_both_sides(checkout: Checkout, work: Path, seed
         expected = (await run("sh", "-ec", script, cwd=work / str(number))).stdout
         ended = await checkout.shell(script, "--apply")
         assert (ended.stdout, (await checkout.here(LIST)).stdout) == (expected, expected) and "undid" not in ended.stderr, script
+
+
+async def test_outside_of_ci_it_brings_all_that_the_previous_call_has_left(checkout: Checkout) -> None:
+    await checkout.shell("git mv file moved; echo 2 >new")
+    await checkout.shell("test ! -e file", "--apply")
+    assert sorted(it.name for it in checkout.folder.iterdir()) == [".git", "moved", "new"]

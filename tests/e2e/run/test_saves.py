@@ -75,15 +75,17 @@ async def test_a_save_has_only_caches_and_unchanged_files_keep_their_times(check
         chmod 640 hard; chmod 555 read-only; touch -d @1000.5 hard; cd ~-"""
     show_times = "stat -c '%n %.9Y' same edited formatted .git/HEAD"
     main = job(checkout)
-    await main.run("--keep=out", "--keep=unnamed", "--", "bash", "-ec", leave)
-    before = (await save(main, show_times, "--apply")).stdout.splitlines()
+    await main.run("--keep=out/", "--keep=unnamed", "--keep=typo", "--", "bash", "-ec", leave)
+    saved = await save(main, show_times, "--apply")
+    assert "(--keep names /build/checkout/typo, where nothing was made)" in saved.stderr
+    before = saved.stdout.splitlines()
     checkout.git("rm", "--quiet", "deleted", "gone/module", "out/tracked")
     checkout.write({"edited": "2\n"})
     checkout.commit()
 
     pull_request = job(checkout)
     listed = await pull_request.shell("cd; find . /tmp -name .git -prune -o -print | LC_ALL=C sort", "--keep=out")
-    assert re.search(r"the save run\.\w+ of \d+ s ago starts a \w+ runner on \S+ \(add --keep=/build/checkout/unnamed ", listed.stderr)
+    assert re.search(r"the save run\.\w+ of \d+ s ago starts a \w+ runner on \S+ \(more comes with --keep=\S+/unnamed\)", listed.stderr)
     caches = ["", "/hard", "/read-only", "/read-only/file", "/soft"]
     files = ["", "/.gitignore", "/edited", "/file", "/formatted", "/out", "/out/built", "/same", "/target", "/target/CACHEDIR.TAG"]
     temporary = ["/tmp", "/tmp/tagged", "/tmp/tagged/CACHEDIR.TAG"]
@@ -104,7 +106,7 @@ async def test_only_what_a_trusted_call_has_left_reaches_others(cluster: Cluster
     origin = Checkout(work / "origin", (await cluster.add_node(1, f"--policy={policy}")).url)
     await save_mark(job(origin, "ci"), "main")
     assert (await save_mark(job(origin, "pr"), "pr")).stdout == "main\n"
-    assert "nothing was saved: token:dev/1 lacks the right upload" in (await mark(job(origin, "dev"), "dev", "--save")).stderr
+    assert "nothing was saved: the call lacks the permission `upload`" in (await mark(job(origin, "dev"), "dev", "--save")).stderr
     assert "nothing was saved: the call has failed" in (await mark(job(origin, "ci"), "failed", "--save", code=1)).stderr
     with_secret = job(origin, "ci")
     with_secret.environment["KEY"] = "some-secret-value"
@@ -147,12 +149,15 @@ async def test_a_withdrawn_save_takes_its_runners_and_spares_with_it(cluster: Cl
     main = job(origin, "ci")
     key = key_of(await save_mark(main, "bad"))
     assert await marks(job(origin, "dev")) == ["bad"]
+    assert (await save_mark(job(origin, "pr"), "pr")).stdout == "bad\n"
     await until_spares(node, 1)
     if way == "distrust":
         await run(BINARY, "distrust", "--identity=ci/1", "now", env=main.environment)
     else:
         command = printed("docs/how-to/run.md#saves", number=2).replace("run.5c1e0b7d2a9f4e6380ab", key)
         await run("sh", "-c", command.replace("https://builds.example.com:1234", f"http://127.0.0.1:{node.port}"), env=main.environment)
+        said = (await main.run("--save", "true")).stderr
+        assert "nothing was saved: the runner descends from a save that was removed" in said or "in the background" in said
     await until_no_runner_is_held(node)
     assert [await marks(job(origin, token)) for token in ("ci", "dev", "pr")] == [[], [], []]
     await save_mark(job(origin, "ci"), "good")
@@ -180,12 +185,12 @@ async def test_saves_start_from_nothing_regularly_and_expire(cluster: Cluster, p
 
 @release
 @pytest.mark.parametrize("is_external", [False, True])
-async def test_another_worker_follows_the_saves_and_a_stop_waits_for_one(cluster: Cluster, policy: Path, work: Path, is_external: bool) -> None:
+async def test_a_worker_follows_the_saves_and_a_stop_waits_for_one(cluster: Cluster, policy: Path, work: Path, is_external: bool) -> None:
     cluster.flags.append(f"--policy={policy}")
     node = await cluster.add_node(0)
 
     async def add_worker(name: str) -> Node:
-        flag = f"--platform=role={name}"
+        flag = f"--platform=Pool={name}"
         return await (cluster.add_external_worker(node.port, 1, "bbb_worker", [flag]) if is_external else cluster.add_node(1, flag))
 
     writer, _reader = await add_worker("writer"), await add_worker("reader")
@@ -197,13 +202,13 @@ async def test_another_worker_follows_the_saves_and_a_stop_waits_for_one(cluster
     ]
     main = job(origin, "ci")
     for change in changes:
-        saved = await save(main, f"mkdir -p ~/.cache; cd ~/.cache; {change}; {listing}", "--platform=role=writer")
-        assert (await job(origin, "dev").shell(listing, "--platform=role=reader")).stdout == saved.stdout
-    assert not re.search(r"of which \S+ MiB", saved.stderr)
+        saved = await save(main, f"mkdir -p ~/.cache; cd ~/.cache; {change}; {listing}", "--platform=Pool=writer")
+        assert (await job(origin, "dev").shell(listing, "--platform=Pool=reader")).stdout == saved.stdout
+    assert not re.search(r"uploaded \S+ MiB", saved.stderr)
 
-    large = await main.shell(f"head -c 150M /dev/urandom >~/.cache/large; {listing}", "--save", "--platform=role=writer")
+    large = await main.shell(f"head -c 150M /dev/urandom >~/.cache/large; {listing}", "--save", "--platform=Pool=writer")
     await writer.stop()
-    assert (await job(origin, "dev").shell(listing, "--platform=role=reader")).stdout == large.stdout
+    assert (await job(origin, "dev").shell(listing, "--platform=Pool=reader")).stdout == large.stdout
 
 
 @release
@@ -270,6 +275,12 @@ async def test_a_warming_spare_gives_way_to_work_and_to_a_stop(cluster: Cluster,
     node = await cluster.add_node(1)
     await save(job(Checkout(work / "origin", node.url)), "true", "--warm=sleep 4321")
     await wait_until("a spare is being warmed", lambda: node.runs("sleep 4321"), 60)
+    assert "warming a spare runner, on n0" in (await run(BINARY, "status", f"--server={node.url}")).stdout
+    # The digest of its action would lead to the files of the call that has saved.
+    [listed] = cluster.folder.parent.glob("**/scheduler/spares-v1/*")
+    digest = json.loads(listed.read_text())["hash"]
+    pages = [(await node.get(page))[1].decode() for page in ("/queue", "/queue.json", "/status.json")]
+    assert all("Spare" in page or "spare" in page for page in pages) and not any(digest in page for page in pages)
     async with asyncio.TaskGroup() as group:
         group.create_task(cluster.client(node).build(Action("sleep 5")))
         await wait_until("it has given way", lambda: not node.runs("sleep 4321"), 60)
@@ -279,7 +290,7 @@ async def test_a_warming_spare_gives_way_to_work_and_to_a_stop(cluster: Cluster,
 
 @release
 @pytest.mark.tools("bazel")
-async def test_a_pull_request_finds_bazel_running_after_all_nodes_have_restarted(cluster: Cluster, policy: Path, work: Path, gates: Path) -> None:
+async def test_a_pull_request_finds_bazel_running_after_a_restart(cluster: Cluster, policy: Path, work: Path, gates: Path) -> None:
     show_bazel(gates)
     bind(gates / "bin", "/usr/local/bin")
     add_programs(work, BINARY)

@@ -50,6 +50,13 @@ pub const STAND_INS: &str = ".bbb-stand-ins";
 /// The port on a runner's loopback interface that leads to the cluster during a call.
 pub const CLUSTER_PORT: u16 = 64998;
 
+/// The key of a save, as an entry of `cache save`, begins with this.
+pub const SAVE_KEY_PREFIX: &str = "run.";
+
+/// Ends the key of a save that a caller with a scope has made. Under one key, the scope's save
+/// would hide a later shared one.
+pub const SCOPED_SAVE: &str = ".scoped";
+
 /// A command that reads more of its piped input ends its call.
 pub const MAX_STDIN_BYTES: u64 = 64 << 20;
 

@@ -1,8 +1,8 @@
 //! Keeps a spare runner of each recent shared save on each idle worker.
 //!
 //! The accepting node adds a call that has saved to a list in the bucket or in `--cache_dir`. The
-//! leader reads that list, and sends the workers one call for each spare that they lack. The list is
-//! only a hint, because a worker checks that the latest save is of that call.
+//! leader reads that list, and sends the workers one call for each spare that they lack. The list
+//! is only a hint, because a worker checks that the latest save is of that call.
 
 mod list;
 

@@ -233,6 +233,9 @@ fn live_action(action: &LiveAction, builds: &[&Build]) -> String {
     if action.is_call {
         return format!("{age:>8}  the call {id}{user}, {location}");
     }
+    if action.identity == bbb_scheduler::SPARE {
+        return format!("{age:>8}  warming a spare runner, {location}");
+    }
     format!("{age:>8}  {name}, {location}, for build {id}{user}")
 }
 

@@ -285,7 +285,7 @@ impl Args {
         properties.insert(JOB, job.id.clone());
         properties.insert("default-timeout", TIMEOUT.to_owned());
         properties.extend(job.previous_call().map(|id| (PREVIOUS_CALL, id)));
-        properties.extend(job.is_ci.then(|| (KEEPS_EDITS, "true".to_owned())));
+        properties.extend((job.is_ci || self.apply).then(|| (KEEPS_EDITS, "true".to_owned())));
         properties.extend(input_log.map(|log| (STDIN_LOG, log.name.clone())));
         properties.extend(self.fresh.then(|| (FRESH, "true".to_owned())));
         properties.extend(self.save.then(|| (SAVE, "true".to_owned())));

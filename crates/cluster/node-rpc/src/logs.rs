@@ -119,6 +119,9 @@ impl Logs for SharedLogs {
                 // in for it.
                 Err(LogError::OutOfRange { offset, len: 0 })
             }
+            Err(CallError::Refused(status)) if status.code() == Code::DataLoss => {
+                Err(LogError::Truncated)
+            }
             Err(error) => match self.stored(log).read(offset).await {
                 Err(LogError::Unknown) if !is_unknown(&error) => Err(unreachable(error)),
                 read => read,

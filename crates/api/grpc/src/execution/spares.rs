@@ -96,6 +96,7 @@ impl Reruns {
         let description = Description {
             mnemonic: "Spare".into(),
             identity: SPARE.into(),
+            source: bbb_tracker::PRIVATE_SOURCE.into(),
             ..Description::default()
         };
         let mut submission = Submission {

@@ -20,6 +20,7 @@ use axum::{
 };
 use bbb_access::{Operation, Rights};
 use bbb_digest::{Digest, Function};
+use bbb_platform::run::{SAVE_KEY_PREFIX, SCOPED_SAVE};
 use bbb_tool_wire::{
     WireDigest,
     files::{RestoreRequest, RestoreResponse, SavedTree},
@@ -82,14 +83,28 @@ struct Hit {
 async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
     match (&context.head.method, context.key) {
         (&Method::POST, "save") => save(context).await,
-        (&Method::POST, "may-save") => context.require(Rights::UPLOAD).map(|()| ().into_response()),
+        (&Method::POST, "may-save") => may_save(context),
         (&Method::POST, "restore") => restore(context).await,
         (&Method::DELETE, key) if !key.is_empty() => {
             let key = percent_decode_str(key).decode_utf8();
             let key = key.map_err(|_| Error::Invalid("the key is not UTF-8".into()))?;
-            context.remove(&format!("key/{key}")).await
+            // The scopes' saves of `run` may descend from the shared one.
+            let scoped = key.starts_with(SAVE_KEY_PREFIX).then_some(SCOPED_SAVE);
+            let name = |suffix| record_name(TOOL.name, &format!("key/{key}{suffix}")).key();
+            context.remove_results(&Vec::from_iter(once("").chain(scoped).map(name))).await
         }
         _ => Err(Error::NoRoute),
+    }
+}
+
+/// Lets a worker ask before it copies a runner. The usual refusal would list only the permissions
+/// that a runner has of its caller's.
+fn may_save(context: &mut RequestContext<'_>) -> Result<Response> {
+    match context.require(Rights::UPLOAD) {
+        Err(_) if context.settings.client_results => {
+            Err(Error::Forbidden("the call lacks the permission `upload`".into()))
+        }
+        allowed => allowed.map(|()| ().into_response()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! A minimal nftables client, which appends rules to a table's one chain for outgoing IPv4 and IPv6 packets.
+//! A minimal nftables client, whose tables each have one chain for outgoing IPv4 and IPv6 packets.
 //! The numbers of attributes are those of `linux/netfilter/nf_tables.h`.
 
 use std::io;

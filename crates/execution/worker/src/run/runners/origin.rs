@@ -2,7 +2,7 @@
 //! job, from a spare, from a save, or from nothing.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -24,6 +24,9 @@ use crate::{
     error::{Error, within},
     run::persistent::root::checkout::EarlierChanges,
 };
+
+/// How many kept paths of a save a line names.
+const MAX_NAMED_PATHS: usize = 5;
 
 /// What a runner's caches descend from.
 #[derive(Default)]
@@ -95,7 +98,7 @@ impl Call {
         } else if entry.is_beside_another {
             self.say("another call has this job's runner, so the files of its earlier steps are not here")?;
         } else if has_steps {
-            self.say("this job's runner has ended or is busy, so the files of its earlier steps are gone")?;
+            self.say("this job's runner has ended, is busy or has another image or platform, so the files of its earlier steps are gone")?;
         }
         Ok(busy)
     }
@@ -103,14 +106,9 @@ impl Call {
     /// A runner does not outlive the removal of its save. And a job that saves gets no runner that
     /// it could not save, or whose lineage is due for renewal.
     async fn may_take_over(&self, lineage: &Lineage) -> bool {
-        if (self.options.saves || lineage.is_for_saving)
-            && (lineage.has_failed_call || self.is_due_for_renewal(lineage.begun_ms))
-        {
-            return false;
-        }
-        let has_lineage = |save: &Save| save.description.begun_ms == lineage.begun_ms;
-        !lineage.is_stored.load(Ordering::Relaxed)
-            || self.readable_saves().await.map_or(true, |saves| saves.iter().any(has_lineage))
+        let is_for_saving = self.options.saves || lineage.is_for_saving;
+        let is_spent = lineage.has_failed_call || self.is_due_for_renewal(lineage.begun_ms);
+        !(is_for_saving && is_spent || self.is_withdrawn(lineage).await)
     }
 
     /// `None` if there is none, or it cannot be used.
@@ -180,9 +178,12 @@ impl Call {
         };
         let (key, age, worker) = (&save.key, save.age_text(), &self.runners.settings.worker);
         let mut line = format!("the save {key} of {age} ago starts a {kind} runner on {worker}");
-        let kept = save.description.kept_paths.iter();
-        let mut unnamed = kept.filter(|path| !self.options.kept_paths.contains(path));
-        line.extend(unnamed.next().map(|path| format!(" (add --keep={path} to get that too)")));
+        let is_named = |path: &&String| {
+            self.options.kept_paths.iter().any(|named| Path::new(path).starts_with(named))
+        };
+        let unnamed = save.description.kept_paths.iter().filter(|path| !is_named(path));
+        let flags = Vec::from_iter(unnamed.take(MAX_NAMED_PATHS).map(|it| format!("--keep={it}")));
+        line.extend((!flags.is_empty()).then(|| format!(" (more comes with {})", flags.join(" "))));
         let failure = self.runners.ready.warm_failure(&save).filter(|_| !busy.was_spare);
         line.extend(failure.map(|why| format!(" (its --warm has failed here: {why})")));
         Ok((busy, line))

@@ -1,26 +1,23 @@
 //! Names the saves, and finds the one that a new runner starts from.
 //!
-//! A save is an entry of `cache save`, which the worker reads and writes with the token of its call.
-//! So scopes, distrust, removal and expiry apply to it as to any entry.
+//! A save is an entry of `cache save`, which the worker reads and writes with the token of its
+//! call. So scopes, distrust, removal and expiry apply to it as to any entry.
 
 use std::{
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 
 use bbb_digest::{Digest, Function};
 use bbb_dyn_async::dyn_async;
+use bbb_platform::run::{SAVE_KEY_PREFIX, SCOPED_SAVE};
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time;
 
-use super::{Runners, call::Call, runner::rest_of_second};
+use super::{Runners, call::Call, origin::Lineage, runner::rest_of_second};
 use crate::run::persistent::root::saved::SaveLimits;
-
-/// Ends the key of a save that a caller with a scope has made. Under one key, the scope's save
-/// would hide a later shared one.
-const SCOPED: &str = ".scoped";
 
 /// After this, a job starts without a save.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +75,7 @@ pub(super) struct Save {
 pub(super) struct Description {
     /// By its worker's clock, in Unix milliseconds. No cache was written later.
     pub(super) saved_ms: u64,
-    /// See [`Lineage::begun_ms`](super::origin::Lineage::begun_ms).
+    /// See [`Lineage::begun_ms`].
     pub(super) begun_ms: u64,
     /// That of the call which has made it; empty without a policy.
     pub(super) identity: String,
@@ -112,17 +109,17 @@ impl Call {
             [prepared.user.uid, prepared.user.gid],
             submission.trust_epoch,
         ]);
-        format!("run.{}", short_hash(&fields.to_string()))
+        format!("{SAVE_KEY_PREFIX}{}", short_hash(&fields.to_string()))
     }
 
     /// The key under which this call saves.
     pub(super) fn own_key(&self) -> String {
-        self.shared_key() + if self.prepared.loaded.scope().is_empty() { "" } else { SCOPED }
+        self.shared_key() + if self.prepared.loaded.scope().is_empty() { "" } else { SCOPED_SAVE }
     }
 
     /// The name of the worker's copy of the save under `key`. All scopes have the same keys.
     pub(super) fn copy_name(&self, key: &str) -> String {
-        let scope = if key.ends_with(SCOPED) { self.prepared.loaded.scope() } else { "" };
+        let scope = if key.ends_with(SCOPED_SAVE) { self.prepared.loaded.scope() } else { "" };
         format!("{key}{scope}")
     }
 
@@ -132,15 +129,28 @@ impl Call {
     }
 
     /// The shared save and that of the caller's scope, unless they have expired.
-    pub(super) async fn readable_saves(&self) -> Result<Vec<Save>, String> {
+    pub(super) fn readable_saves(&self) -> impl Future<Output = Result<Vec<Save>, String>> + use<> {
         let (store, mut keys) = (self.save_store(), vec![self.shared_key(), self.own_key()]);
         keys.dedup();
-        let lookups = try_join_all(keys.iter().map(|key| store.find(key)));
-        let found = time::timeout(LOOKUP_TIMEOUT, lookups).await;
-        let found = found.map_err(|_| format!("no answer within {LOOKUP_TIMEOUT:?}"))??;
-        let saves = keys.into_iter().zip(found).filter_map(|(key, stored)| Save::of(key, stored?));
         let lifetime = 2 * self.runners.settings.save_renewal;
-        Ok(saves.filter(|save| age(save.description.begun_ms) < lifetime).collect())
+        async move {
+            let lookups = try_join_all(keys.iter().map(|key| store.find(key)));
+            let found = time::timeout(LOOKUP_TIMEOUT, lookups).await;
+            let found = found.map_err(|_| format!("no answer within {LOOKUP_TIMEOUT:?}"))??;
+            let saves = keys.into_iter().zip(found).filter_map(|(key, it)| Save::of(key, it?));
+            Ok(saves.filter(|save| age(save.description.begun_ms) < lifetime).collect())
+        }
+    }
+
+    /// Whether a save has had this lineage, and none has it now. Without an answer, it is not.
+    pub(super) fn is_withdrawn(&self, lineage: &Lineage) -> impl Future<Output = bool> + use<> {
+        let (saves, begun_ms) = (self.readable_saves(), lineage.begun_ms);
+        let is_stored = Arc::clone(&lineage.is_stored);
+        async move {
+            let is_other = |save: &Save| save.description.begun_ms != begun_ms;
+            is_stored.load(Ordering::Relaxed)
+                && saves.await.is_ok_and(|saves| saves.iter().all(is_other))
+        }
     }
 
     /// The latest save that the caller may read. The error says why the call starts without it.

@@ -13,13 +13,14 @@ use tokio::{sync::oneshot, time};
 use super::{
     caches::kept_paths,
     call::Call,
+    origin::Lineage,
     ready::SaveFolder,
     runner::Runner,
     saves::{Description, now_ms},
 };
 use crate::{
     error::{Error, blocking, blocking_io, within},
-    run::SANDBOX_GRACE,
+    run::{SANDBOX_GRACE, persistent::root::saved::has_path},
 };
 
 /// A call waits this long for its upload, so that it can report a small save or an early error.
@@ -32,6 +33,9 @@ const PERMISSION_WAIT: Duration = Duration::from_secs(2);
 const MAX_UPLOADS: usize = 8;
 
 const WHAT: &str = "save a runner";
+
+const WITHDRAWN: &str =
+    "the runner descends from a save that was removed or renewed; --fresh gives a new one";
 
 impl Call {
     /// Saves the runner if it may. Returns the line for the caller.
@@ -63,50 +67,71 @@ impl Call {
     }
 
     async fn copy_and_upload(&self, runner: &mut Runner) -> Result<String, Error> {
-        let upload = Arc::clone(&self.runners.uploads);
+        let unfinished = Arc::clone(&self.runners.uploads);
         let copy = self.copy_caches(runner).await?;
+        let (key, folder, lineage) = (self.own_key(), copy.shared().path(), &runner.lineage);
+        let (kept_paths, absent): (Vec<_>, Vec<_>) =
+            lineage.kept_paths.iter().cloned().partition(|path| has_path(&folder, path));
         let description = Description {
             saved_ms: now_ms(),
-            begun_ms: runner.lineage.begun_ms,
+            begun_ms: lineage.begun_ms,
             identity: self.prepared.task().submission.description.identity.clone(),
             action: self.action_mark(),
-            kept_paths: runner.lineage.kept_paths.clone(),
+            kept_paths,
         };
         let description =
             serde_json::to_string(&description).map_err(|it| Error::fault(WHAT, it))?;
-        let (key, store) = (self.own_key(), self.save_store());
-        let (runners, name) = (Arc::clone(&self.runners), self.copy_name(&key));
-        let (is_stored, size) = (Arc::clone(&runner.lineage.is_stored), copy.disk_bytes());
-        let unfinished =
-            format!("storing the save {key} of {} in the background", format_bytes(size));
+        let size = format_bytes(copy.disk_bytes());
+        let mut line = format!("storing the save {key} of {size} in the background");
+        let uploading = self.upload(copy, description, lineage);
         let (sender, outcome) = oneshot::channel();
         self.runners.tasks.spawn_until_stop("save", async move {
-            let (_upload, turn) = (upload, runners.ready.upload_turn(&name).await);
-            let (folder, to) = (copy.shared(), key.clone());
-            let uploading = move || {
-                store.upload(to, &folder.path(), description).map_err(|it| Error::fault(WHAT, it))
-            };
-            let stored = blocking(WHAT, uploading).await.map(|(stored, sent_bytes)| {
-                is_stored.store(true, Ordering::Relaxed);
-                let [all, sent] = [stored.content_bytes, sent_bytes].map(format_bytes);
-                runners.ready.offer(&name, copy, stored);
-                format!("stored the save {key} of {all}, of which {sent} were new")
-            });
-            drop(turn);
-            if let Err(Err(error)) = sender.send(stored) {
+            if let Err(Err(error)) = sender.send(uploading.await) {
                 let error = error.cause();
                 tracing::warn!(
                     key,
                     error,
-                    "Failed to store a save of run; new runners start from the previous one"
+                    "Failed to store a save of run; new runners start without it"
                 );
             }
+            drop(unfinished);
         });
-        time::timeout(UPLOAD_WAIT, outcome)
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .unwrap_or(Ok(unfinished))
+        if let Ok(Ok(stored)) = time::timeout(UPLOAD_WAIT, outcome).await {
+            line = stored?;
+        }
+        line.extend(
+            absent.first().map(|path| format!(" (--keep names {path}, where nothing was made)")),
+        );
+        Ok(line)
+    }
+
+    /// Stores `copy` after the earlier saves of its key, and keeps it for new runners. Returns the
+    /// line for the caller.
+    fn upload(
+        &self,
+        copy: SaveFolder,
+        description: String,
+        lineage: &Lineage,
+    ) -> impl Future<Output = Result<String, Error>> + use<> {
+        let (key, store, runners) = (self.own_key(), self.save_store(), Arc::clone(&self.runners));
+        let (is_withdrawn, is_stored) =
+            (self.is_withdrawn(lineage), Arc::clone(&lineage.is_stored));
+        let name = self.copy_name(&key);
+        async move {
+            let _turn = runners.ready.upload_turn(&name).await;
+            if is_withdrawn.await {
+                return Err(Error::fault(WHAT, WITHDRAWN));
+            }
+            let (folder, to) = (copy.shared(), key.clone());
+            let uploading = move || {
+                store.upload(to, &folder.path(), description).map_err(|it| Error::fault(WHAT, it))
+            };
+            let (stored, sent_bytes) = blocking(WHAT, uploading).await?;
+            is_stored.store(true, Ordering::Relaxed);
+            let [all, sent] = [copy.disk_bytes(), sent_bytes].map(format_bytes);
+            runners.ready.offer(&name, copy, stored);
+            Ok(format!("stored the save {key} of {all}, and uploaded {sent} for that"))
+        }
     }
 
     async fn copy_caches(&self, runner: &mut Runner) -> Result<SaveFolder, Error> {

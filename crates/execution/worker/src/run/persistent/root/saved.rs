@@ -139,6 +139,21 @@ impl RunnerFiles {
     }
 }
 
+/// Whether the save in `folder` has what a command sees at this absolute path.
+pub(in crate::run) fn has_path(folder: &Path, path: &str) -> bool {
+    let [home, tmp, image] = PARTS.map(|(name, _)| Path::new(os_str(name)));
+    let in_part =
+        |(top, part): (&str, &Path)| Some(part.join(Path::new(path).strip_prefix(top).ok()?));
+    let find = || {
+        let path = [(HOME, home), ("/tmp", tmp), ("/", image)].into_iter().find_map(in_part)?;
+        let c_string = |part: &OsStr| CString::new(part.as_bytes()).ok();
+        let parent = c_string(Path::new(".").join(path.parent()?).as_os_str())?;
+        let parent = open_folder(&File::open(folder).ok()?, &parent).ok()??;
+        FileStamp::at(&parent, &c_string(path.file_name()?)?)
+    };
+    find().is_some()
+}
+
 impl SavedTimes {
     pub(super) fn get(
         &self,
