@@ -1,6 +1,5 @@
 """Saves of `run` with a slow bucket."""
 
-import time
 from pathlib import Path
 
 import pytest
@@ -20,19 +19,13 @@ async def test_a_job_ends_before_its_save_is_stored_and_new_machines_start_from_
     cluster: Cluster, proxy: Proxy, work: Path, writes_back: bool
 ) -> None:
     count = by_length(3, 22)
-    cluster.flags.append(f"--write_back={str(writes_back).lower()}")
+    cluster.flags = [it for it in cluster.flags if not it.startswith("--write_back")] + [f"--write_back={str(writes_back).lower()}"]
     nodes = await cluster.add_nodes(*[1] * count)
     origin = Checkout(work / "origin", nodes[-1].url)
     main = origin.clone(work / "main", job="main")
     expected = (await main.shell(f"mkdir ~/.cache; head -c 60M /dev/urandom | split -b 100K - ~/.cache/; {SUM}")).stdout
     proxy.inject("latency_ms=600")
-
-    async def save():  # type: ignore[no-untyped-def]
-        began = time.monotonic(); await main.run("true"); print("plain", time.monotonic() - began)
-        began = time.monotonic(); it = await main.run("--save", "true"); print("save", time.monotonic() - began)
-        return it
-
-    saved = await until_saved(main, save(), 300)
+    saved = await until_saved(main, main.run("--save", "true"), 300)
     assert "in the background" in saved.stderr
     await until_spares(nodes[0], count, 300)
     await cluster.stop_all()

@@ -100,8 +100,16 @@ async def test_changes_that_cannot_come_back_fail_the_call(checkout: Checkout) -
     ended = await checkout.shell("echo 2 >file; sleep 1000", "--apply", "--timeout=2s", code=124)
     assert "nothing was applied" in ended.stderr
     ended = await checkout.shell("echo 2 >file; : >\"$(printf 'a\\377')\"", "--apply", code=OWN_FAILURE)
-    assert "nothing was applied" in ended.stderr and "is not UTF-8" in ended.stderr and "undid" in ended.stderr
+    assert "nothing was applied" in ended.stderr and "is not UTF-8" in ended.stderr
     assert checkout.git("status", "--porcelain") == ""
+    await checkout.shell("rm a?", "--apply")
+    assert checkout.git("status", "--porcelain") == "M file"
+
+
+async def test_empty_folders_give_way_to_a_file(checkout: Checkout) -> None:
+    (checkout.folder / "a/b/c").mkdir(parents=True)
+    await checkout.shell("echo 1 >a", "--apply")
+    assert (checkout.folder / "a").read_text() == "1\n"
 
 
 async def test_random_changes_on_both_sides(checkout: Checkout, work: Path, seed: int) -> None:

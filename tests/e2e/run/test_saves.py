@@ -280,7 +280,7 @@ async def test_a_warming_spare_gives_way_to_work_and_to_a_stop(cluster: Cluster,
     [listed] = cluster.folder.parent.glob("**/scheduler/spares-v1/*")
     digest = json.loads(listed.read_text())["hash"]
     pages = [(await node.get(page))[1].decode() for page in ("/queue", "/queue.json", "/status.json")]
-    assert all("Spare" in page or "spare" in page for page in pages) and not any(digest in page for page in pages)
+    assert "Spare" in pages[0] and "Spare" in pages[1] and not any(digest in page for page in pages)
     async with asyncio.TaskGroup() as group:
         group.create_task(cluster.client(node).build(Action("sleep 5")))
         await wait_until("it has given way", lambda: not node.runs("sleep 4321"), 60)

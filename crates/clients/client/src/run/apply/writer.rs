@@ -107,7 +107,7 @@ impl<'a> Writer<'a> {
             anyhow::bail!("it has changed here during the call");
         }
         if found.as_ref().is_some_and(Metadata::is_dir) {
-            fs::remove_dir(&absolute)
+            remove_empty_folders(&absolute)
                 .ok()
                 .context("the folder of that name has other files here")?;
         }
@@ -225,6 +225,18 @@ fn may_be_git_folder(name: &str) -> bool {
     let name = name.replace(is_invisible, "");
     let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
     name.eq_ignore_ascii_case(".git") || name.eq_ignore_ascii_case("git~1")
+}
+
+/// Like git, this lets no empty folder stand in the way. It fails at the first other entry.
+fn remove_empty_folders(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if !entry.file_type()?.is_dir() {
+            return Err(ErrorKind::DirectoryNotEmpty.into());
+        }
+        remove_empty_folders(&entry.path())?;
+    }
+    fs::remove_dir(folder)
 }
 
 const fn file_mode(is_executable: bool) -> u32 {
