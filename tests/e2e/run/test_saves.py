@@ -273,7 +273,8 @@ async def test_a_spare_only_reads_and_gets_the_network_of_its_one_job(cluster: C
 @release
 async def test_a_warming_spare_gives_way_to_work_and_to_a_stop(cluster: Cluster, work: Path) -> None:
     node = await cluster.add_node(1)
-    await save(job(Checkout(work / "origin", node.url)), "true", "--warm=sleep 4321")
+    origin = Checkout(work / "origin", node.url)
+    await save(job(origin), "true", "--warm=sleep 4321")
     await wait_until("a spare is being warmed", lambda: node.runs("sleep 4321"), 60)
     assert "warming a spare runner, on n0" in (await run(BINARY, "status", f"--server={node.url}")).stdout
     # The digest of its action would lead to the files of the call that has saved.
@@ -284,6 +285,11 @@ async def test_a_warming_spare_gives_way_to_work_and_to_a_stop(cluster: Cluster,
     async with asyncio.TaskGroup() as group:
         group.create_task(cluster.client(node).build(Action("sleep 5")))
         await wait_until("it has given way", lambda: not node.runs("sleep 4321"), 60)
+    await wait_until("it is being warmed again", lambda: node.runs("sleep 4321"), 60)
+    with job(origin).started("sleep", "1234") as call:
+        await wait_until("it has given way to a job", lambda: node.runs("sleep 1234") and not node.runs("sleep 4321"), 60)
+        call.process.terminate()
+        await call.end()
     await wait_until("it is being warmed again", lambda: node.runs("sleep 4321"), 60)
     await node.stop()
 

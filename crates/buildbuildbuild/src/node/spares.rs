@@ -91,13 +91,10 @@ impl SpareKeeper {
 
     /// Notes the calls that have ended, and cancels those that are in the way.
     async fn follow_calls(&mut self, snapshot: &Snapshot) {
-        let others_wait = snapshot.counts().queued_calls > 0;
         for ((name, _), attempt) in &mut self.attempts {
             let Some(state) = attempt.call.as_mut().map(Watch::current) else { continue };
             let worker = snapshot.workers.iter().find(|it| it.offer.name == *name);
-            let is_needed = |it: &WorkerState| {
-                it.busy >= it.offer.slots || others_wait && it.calls >= it.offer.max_calls()
-            };
+            let is_needed = |it: &WorkerState| it.busy >= it.offer.slots || it.calls > 1;
             if state.stage.is_completed() {
                 attempt.has_failed = SavingCall::exit_code(&state.stage).is_some_and(|it| it != 0);
                 attempt.call = None;
