@@ -23,7 +23,8 @@ sh_test(name = "flakes", srcs = ["flakes.sh"])
 genrule(name = "fails", outs = ["never"], cmd = "echo error: remote saw $$API_TOKEN; false")
 genrule(name = "fails_here", outs = ["not_here"], cmd = "echo error: local saw $$API_TOKEN; false", local = True)
 genrule(name = "keeps", outs = ["kept.txt"], cmd = "echo kept $$API_TOKEN token=abc123456 >$@")
-genrule(name = "pair", outs = ["a.txt", "pair/b.txt"], cmd = "for f in $(OUTS); do echo paired $$API_TOKEN $$f >$$f; done", tags = ["manual"])
+genrule(name = "pair", outs = ["a.txt", "pair/b.txt"], cmd = "for f in $(OUTS); do echo paired $$API_TOKEN $$f >$$f; done",
+    tags = ["manual"])
 filegroup(name = "group", srcs = [":pair"], tags = ["manual"])
 """,
     "tells.sh": """#!/bin/sh
