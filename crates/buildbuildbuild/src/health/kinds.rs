@@ -350,7 +350,7 @@ pub(crate) const SHARED_PORTS: FindingKind = FindingKind {
     id: "shared_ports",
     state: HealthState::Degraded("shared ports"),
     severity: Severity::Warning,
-    title: "There is no bridge network on {nodes}: tests and scripts that ask for one share the host's ports and run one at a time, and the permission internet gives runners no network",
+    title: "Tests and scripts that ask for ports of their own get the host's on {nodes}, so they run one at a time, and the permission internet gives runners no network there",
     remedy: "Install slirp4netns on the worker's PATH, and give the worker namespaces and access to /dev/net/tun. The next such action tries again.",
 };
 

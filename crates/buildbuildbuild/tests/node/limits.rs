@@ -55,6 +55,9 @@ fn field(source: &str, name: &str) -> Option<u64> {
 /// Evaluates the forms that limits are written in: `24 * 3600`, `(4 << 20) + (64 << 10)`,
 /// `Duration::from_secs(30)`.
 fn evaluate(expression: &str) -> Option<u64> {
+    if let Some(minutes) = expression.trim().strip_prefix("Duration::from_mins") {
+        return Some(60 * evaluate(minutes)?);
+    }
     let text = expression.trim().trim_start_matches("Duration::from_secs").trim_matches(['(', ')']);
     let apply = |operator, operation: fn(u64, u64) -> u64| {
         let (left, right) = text.rsplit_once(operator)?;
