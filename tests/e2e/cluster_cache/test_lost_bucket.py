@@ -97,14 +97,16 @@ async def test_it_serves_no_distrusted_result(cluster: Cluster, bucket: SlowBuck
     token = await command(healthy, "PUT", "/access/tokens?name=ci/leaked")
     await bucket.refuse(sick.name, 403)
     assert await status_for(sick, token) == 200
-    results = [await store_result(sick, "one", token), await store_result(sick, "two")]
-    for method, path, expected in [
-        ("PUT", "/distrust/writer?identity=ci/leaked", [404, 200]),
-        ("PUT", "/distrust", [404, 404]),
-        ("DELETE", "/distrust", [404, 200]),
-    ]:
-        await command(healthy, method, path, b"now")
-        assert [(await sick.get(result))[0] for result in results] == expected, path
+    # Once the other node has uploaded its replica, the sick one would need the bucket for the result.
+    async with bucket.refusing_packs():
+        results = [await store_result(sick, "one", token), await store_result(sick, "two")]
+        for method, path, expected in [
+            ("PUT", "/distrust/writer?identity=ci/leaked", [404, 200]),
+            ("PUT", "/distrust", [404, 404]),
+            ("DELETE", "/distrust", [404, 200]),
+        ]:
+            await command(healthy, method, path, b"now")
+            assert [(await sick.get(result))[0] for result in results] == expected, path
 
 
 @pytest.mark.release
