@@ -26,7 +26,8 @@ async def test_a_job_ends_before_its_save_is_stored_and_new_machines_start_from_
     expected = (await main.shell(f"mkdir ~/.cache; head -c 60M /dev/urandom | split -b 100K - ~/.cache/; {SUM}")).stdout
     proxy.inject("latency_ms=600")
     saved = await until_saved(main, main.run("--save", "true"), 300)
-    assert "in the background" in saved.stderr
+    # With write-back, the upload does not wait for the bucket either, and may be done already.
+    assert writes_back or "in the background" in saved.stderr
     await until_spares(nodes[0], count, 300)
     await cluster.stop_all()
     nodes = await cluster.add_nodes(1, 1)
