@@ -35,7 +35,7 @@ await check("a person confirms a terminal, sees the pages on every node, and not
   await page.getByText("The terminal is signed in").first().waitFor();
   assert.equal((await page.goto(`${OTHER_NODE}/nodes`)).status(), 200);
   assert.equal((await page.goto(`${PAGES}/tokens`)).status(), 403);
-  await page.getByText("lacks the right admin").waitFor();
+  await page.getByText("lacks the permission admin").waitFor();
   const cookies = await page.context().cookies();
   await page.goto(PAGES);
   await page.getByRole("button", { name: "Sign out" }).click();

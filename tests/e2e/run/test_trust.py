@@ -33,7 +33,7 @@ async def test_identities_and_scopes_see_nothing_of_each_other(cluster: Cluster,
         await wait_until("the policy applies", lambda: node.log().count("Loaded the changed policy") > number, 60)  # noqa: B023
         assert await visit("bbb_ci", mark) == seen
     checkout.environment["BBB_TOKEN"] = "bbb_plain"
-    assert "lacks the right run" in (await checkout.run("true", code=OWN_FAILURE)).stderr
+    assert "lacks the permission run" in (await checkout.run("true", code=OWN_FAILURE)).stderr
 
 
 async def test_a_secret_is_masked_and_stays_with_its_job(checkout: Checkout, work: Path) -> None:

@@ -297,7 +297,7 @@ impl Gate {
                 };
                 let needed = needed.joined(" or ");
                 format!(
-                    "{} lacks the right {needed} in the instance {name:?}: {source}",
+                    "{} lacks the permission {needed} in the instance {name:?}: {source}",
                     identity.name()
                 )
             }

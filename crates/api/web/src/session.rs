@@ -50,7 +50,7 @@ pub(crate) fn refuse(request: &PageRequest, needed: Rights) -> PageResult {
         }
         None => {
             let lack = format!(
-                "{} lacks the right {needed} in all instances, which this page needs",
+                "{} lacks the permission {needed} in all instances, which this page needs",
                 caller.name()
             );
             (StatusCode::FORBIDDEN, "Not allowed", Some(lack))

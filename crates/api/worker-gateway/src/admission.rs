@@ -165,10 +165,10 @@ pub(crate) fn check_release(version: &str, offer: &WorkerOffer) -> Result<(), St
 fn work_rule(caller: &Caller) -> Result<(&Identity, &Arc<WorkRule>), Status> {
     let found = caller.identity().and_then(|identity| Some((identity, identity.work_rule()?)));
     found.ok_or_else(|| {
-        const ADVICE: &str = "`buildbuildbuild token create worker/NAME` makes a token, for a rule with the right work";
+        const ADVICE: &str = "`buildbuildbuild token create worker/NAME` makes a token, for a rule with the permission work";
         match caller.credential() {
             Credential::None => Status::unauthenticated(format!("a worker needs a token in BBB_TOKEN; {ADVICE}")),
-            _ => Status::permission_denied(format!("the first rule for {} lacks the right work; {ADVICE}", caller.name())),
+            _ => Status::permission_denied(format!("the first rule for {} lacks the permission work; {ADVICE}", caller.name())),
         }
     })
 }

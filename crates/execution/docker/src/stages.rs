@@ -43,7 +43,7 @@ impl Docker {
 
     async fn admit(&self, loaded: &LoadedAction) -> Result<(), Error> {
         if !loaded.task.submission.key.restrictions.may_run_containers {
-            let why = "the action asks for Docker, which needs the right containers in the \
+            let why = "the action asks for Docker, which needs the permission containers in the \
                        client's rule of the policy";
             return Err(Error::Refused(Code::PermissionDenied, why.into()));
         }

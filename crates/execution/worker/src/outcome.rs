@@ -295,7 +295,7 @@ impl FinishedCommand {
             causes.push("the memory limit killed a process of the action; if it needs more, raise the platform property memory".into());
         }
         let network = if facts.was_denied_network {
-            Some("ran without the network, because the client lacks the right network")
+            Some("ran without the network, because the client lacks the permission network")
         } else {
             let may_matter = has_failed && !self.prepared.loaded.is_compiler();
             (may_matter && !facts.had_network).then_some("ran without the network")

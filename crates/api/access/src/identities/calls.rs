@@ -132,7 +132,7 @@ impl Identities {
             }
         }?;
         if !identity.grant(&token.instance).is_some_and(|it| it.rights.allows_any(Rights::RUN)) {
-            return Err(Error::invalid("the caller no longer has the right run"));
+            return Err(Error::invalid("the caller no longer has the permission run"));
         }
         let is_valid = now() < token.expires;
         let allowed = if is_valid { Rights::OF_RUNNER } else { Rights::NONE };

@@ -278,7 +278,7 @@ fn a_wrong_file_is_refused_with_its_line() {
         ("[\"read\"]", "[\"work\"]", 46, "cannot grant work"),
         ("[\"execute\"]", "[\"execute\", \"work\"]", 31, "can grant nothing else"),
         ("[\"execute\"]", "[\"work\"]", 32, "no scope of its own"),
-        ("rights = []", "rights = []\nscopes = 'a'", 38, "needs the right work"),
+        ("rights = []", "rights = []\nscopes = 'a'", 38, "needs the permission work"),
         ("rights = []", "rights = 'work'\nscopes = '*a'", 38, "only at its end"),
         ("rights = []", "rights = 'work'\npools = 'a*'", 38, "a whole name"),
         ("rights = []", "rights = 'work'\npools = []", 38, "is empty"),

@@ -47,7 +47,7 @@ async fn a_scoped_result_names_its_writer_and_is_served_only_in_its_scope() {
     let Provenance { scope, node, invocation, is_uploaded, .. } =
         writer(on_pages(&ci).unwrap()).await.unwrap();
     assert_eq!((&*scope, &*node, &*invocation, is_uploaded), ("token:pr/1", "one", "build", true));
-    assert!(refusal(on_pages(&two)).contains("token:pr/2 lacks the right pages"));
+    assert!(refusal(on_pages(&two)).contains("token:pr/2 lacks the permission pages"));
 }
 
 #[tokio::test]

@@ -141,7 +141,7 @@ fn machine(terminal: &mut Terminal) {
     terminal.run("!deploy --rotate --dry_run", "cannot be used with");
     terminal.run("!deploy --remove a --recover=b", "cannot be used with");
     terminal
-        .run("!worker --server=$NODE --cache_dir=worker --sandbox=none", "lacks the right work");
+        .run("!worker --server=$NODE --cache_dir=worker --sandbox=none", "lacks the permission work");
     terminal.run("sockaddr 127.0.0.7", "127.0.0.7\n");
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         terminal.run(&format!("completions {shell}"), "best_effort");

@@ -83,7 +83,7 @@ async fn only_hermetic_runs_of_a_trusted_scope_reach_main() {
     }
     let request = node.acting_as(&fork).upload(&Files::new(), "true", with_network("on")).await;
     let refusal = node.response(request).await.unwrap_err();
-    assert!(refusal.message().starts_with("token:fork lacks the right network"), "{refusal}");
+    assert!(refusal.message().starts_with("token:fork lacks the permission network"), "{refusal}");
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn a_run_that_was_denied_the_network_is_a_hit_only_for_those_without_the_r
         let request =
             node.acting_as(&offline).upload(&Files::new(), &script, Default::default()).await;
         let first = node.response(request.clone()).await.unwrap();
-        assert!(first.message.contains("lacks the right network"), "{first:?}");
+        assert!(first.message.contains("lacks the permission network"), "{first:?}");
         assert_eq!(node.read_result("", request.action_digest.clone().unwrap()).await, Code::Ok);
         let second = node.acting_as(&online).response(request).await.unwrap();
         assert_eq!((second.cached_result, &*second.message), (false, ""), "{name}");

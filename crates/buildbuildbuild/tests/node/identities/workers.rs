@@ -367,7 +367,7 @@ async fn a_wrong_start_ends_with_one_line_that_names_the_cause() {
             &ci,
             "--loglevel=warn",
             1,
-            "the first rule for token:ci lacks the right work",
+            "the first rule for token:ci lacks the permission work",
         ),
         (node.address(), &macs, "--platform=Pool=gpu", 1, "does not list the pool \"gpu\""),
         (open.address(), &macs, "--loglevel=warn", 1, "the node has no --policy"),

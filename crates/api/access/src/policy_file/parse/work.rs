@@ -23,12 +23,12 @@ pub(super) fn rule(
         if let Some(key) = &raw.secrets {
             return Err(error_at(
                 key,
-                "this key needs the right work; every client may send secrets",
+                "this key needs the permission work; every client may send secrets",
             ));
         }
         return match raw.scopes.as_ref().or(raw.pools.as_ref()) {
             Some(key) => {
-                Err(error_at(key, "this key needs the right work; that for clients is scope"))
+                Err(error_at(key, "this key needs the permission work; that for clients is scope"))
             }
             None => Ok(None),
         };
