@@ -33,14 +33,14 @@ def command(home: Path, *words: str, text: str = "", check: bool = True) -> str:
 
 
 @contextmanager
-def invitation_to(folder: Path, name: str, address: str = "127.0.0.1", slots: int = 1) -> Iterator[str]:
+def invitation_to(folder: Path, name: str, address: str = "127.0.0.1", slots: int = 1, identity: str = "dev/a") -> Iterator[str]:
     """Runs a new cluster, with a new CA."""
     folder.mkdir(exist_ok=True)
     hosts = [f"--{flag}={address}" for flag in ("listen", "bind_host", "advertise_host")]
     flags = [f"--cache_dir={folder}/cache", "--cache_size=1GiB", *([f"--bucket={folder}/bucket"] if slots else [])]
     command(folder, "init", *hosts, *flags, "--autojoin_udp=false", f"--tls_names={name}", f"--worker_slots={slots}")
     with serving(folder / "node.log", BINARY, f"--config={folder}/buildbuildbuild-cluster/this-machine.env", *hosts):
-        yield wait_for("an invitation", lambda: command(folder, "token", "create", "dev/a", "--invitation", check=False).strip())
+        yield wait_for("an invitation", lambda: command(folder, "token", "create", identity, "--invitation", check=False).strip())
 
 
 @pytest.fixture(scope="module", params=[7, 8, 9])
@@ -79,6 +79,18 @@ def test_the_lines_override_other_services_and_outlast_a_new_ca(bazel: Bazel, tm
     with invitation_to(tmp_path / "only-a-cache", "localhost", slots=0) as invitation:
         assert "bazel shutdown" in log_in(bazel, invitation)
         assert "remote" not in build(bazel, f"build --remote_executor=grpc://{OLD}")
+
+
+def test_a_local_result_of_ci_passes_for_no_workers(bazel: Bazel, tmp_path: Path) -> None:
+    def after_a_local_build(*flags: str) -> str:
+        assert "remote" not in build(bazel, "", "--strategy=Genrule=local", *flags)
+        bazel.run("clean")
+        return bazel.run("build", "--bes_upload_mode=wait_for_upload_complete", "//:copy").stderr
+
+    with invitation_to(tmp_path, "localhost", identity="ci/main") as invitation:
+        log_in(bazel, invitation)
+        assert "1 remote." in after_a_local_build()
+        assert "1 remote cache hit" in after_a_local_build("--remote_upload_local_results")
 
 
 def test_an_ipv6_address_works(bazel: Bazel, tmp_path: Path) -> None:

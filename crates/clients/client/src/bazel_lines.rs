@@ -70,7 +70,8 @@ impl BazelLines {
             options.extend(self.events(&own));
         }
         options.extend(own.missing_compression().map(str::to_owned));
-        if !self.uploads {
+        // A local action has the same key as on a worker, but not its tools.
+        if !self.uploads || self.executes && !own.is_set("remote_upload_local_results") {
             options.push("--noremote_upload_local_results".to_owned());
         }
         options.extend(self.connection.iter().cloned());
