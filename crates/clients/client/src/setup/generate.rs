@@ -59,7 +59,10 @@ impl RemoteBuildConfig<'_> {
         ];
         let own = BazelOptions::with(own, Some(self.name.to_owned()));
         // Bazel's default retries outlast neither a short fault of the bucket nor a node's restart.
-        for (flag, default) in [("cpu", self.tools.cpu.flag), ("remote_retries", "15")] {
+        // Without pings, it would wait for ever for a machine that is cut off.
+        for (flag, default) in
+            [("cpu", self.tools.cpu.flag), ("remote_retries", "15"), ("grpc_keepalive_time", "30s")]
+        {
             if !own.is_set(flag) {
                 lines.push(format!("--{flag}={default}"));
             }

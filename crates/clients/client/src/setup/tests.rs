@@ -324,13 +324,14 @@ fn keeps_the_workspaces_target_and_retries() {
         "platforms",
         "cpu",
         "remote_retries",
+        "grpc_keepalive_time",
         "experimental_build_event_upload_retry_minimum_delay",
     ];
-    let chosen = "\u{feff}build --platforms=//:board --cpu arm\r\n\
+    let chosen = "\u{feff}build --platforms=//:board --cpu arm --grpc_keepalive_time=5m\r\n\
                   common --remote_retries=3 --experimental_build_event_upload_max_retries=2\r\n";
     for (own, expected) in [
-        ("", [None, Some("k8"), Some("15"), Some("8s")]),
-        (chosen, [Some("//:board"), Some("arm"), Some("3"), None]),
+        ("", [None, Some("k8"), Some("15"), Some("30s"), Some("8s")]),
+        (chosen, [Some("//:board"), Some("arm"), Some("3"), Some("5m"), None]),
     ] {
         let root = workspace(&[(".bazelrc", "import %workspace%/own"), ("own", own)]);
         // The second run must not take the block for the workspace's choice.
