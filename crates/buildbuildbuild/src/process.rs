@@ -7,7 +7,7 @@ pub mod log_writer;
 pub(crate) mod open_files;
 pub(crate) mod systemd;
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bbb_bucket::CloudVariable;
 use bbb_lifecycle::TaskGroup;
@@ -47,6 +47,11 @@ pub fn conceal_secrets(flags: &Flags) {
 /// The CPU time used so far, without child processes.
 pub(crate) fn cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+}
+
+/// The time in Unix milliseconds.
+pub(crate) fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 /// The resident memory; zero without `/proc`.

@@ -178,7 +178,9 @@ fn missing_right(
     request: &Parts,
 ) -> (Refusal, String) {
     let lack = match need {
-        RequiredRights::InRequestInstance(needed) => format!("the permission {}", needed.joined(" or ")),
+        RequiredRights::InRequestInstance(needed) => {
+            format!("the permission {}", needed.joined(" or "))
+        }
         RequiredRights::Everywhere(needed) => {
             format!("the permission {} in all instances", needed.joined(" or "))
         }

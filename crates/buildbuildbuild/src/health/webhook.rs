@@ -10,7 +10,7 @@ mod outbox;
 use std::{
     cmp::Reverse,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -31,7 +31,10 @@ use tokio::time::{Instant, sleep};
 
 use self::outbox::{Outbox, Posts};
 use super::NodeHealth;
-use crate::flags::{Settings, WebhookUrl, test_timers::ALERTS};
+use crate::{
+    flags::{Settings, WebhookUrl, test_timers::ALERTS},
+    process::unix_ms,
+};
 
 /// What has been posted, as JSON in `--cache_dir`.
 const FILE: &str = "webhook_posts";
@@ -182,10 +185,6 @@ async fn store(file: PathBuf, health: NodeHealth) {
 fn slack_json(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     serde_json::json!({ "text": text }).to_string()
-}
-
-fn unix_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64)
 }
 
 #[cfg(test)]

@@ -38,6 +38,7 @@ use crate::{
     flags::{ClusterFlags, Settings},
     node::{addresses, assets::AssetForwarder},
     operator::ClusterInfo,
+    process::unix_ms,
 };
 
 /// The cluster components of a node.
@@ -126,7 +127,7 @@ impl Membership {
         let bound = socket.local_addr().context("cannot get the address of the gossip socket")?;
         let me = MemberId {
             name: settings.node_name.as_str().into(),
-            generation: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64),
+            generation: unix_ms(),
             gossip: flags.advertised_gossip(bound),
             port: flags.advertised_port(listening),
         };

@@ -10,8 +10,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bbb_grpc::execution::{Reruns, SavingCall};
 use bbb_lifecycle::TaskGroup;
-use bbb_platform::{Routing, names::WORKER, offered_or_obeyed, routing};
-use bbb_scheduler::{Absence, Platform, SPARE, Snapshot, Stage, Watch, WorkerState};
+use bbb_platform::names::WORKER;
+use bbb_scheduler::{Absence, SPARE, Snapshot, Stage, Watch, WorkerState};
 use object_store::ObjectStore;
 use tokio::{
     sync::mpsc,
@@ -132,7 +132,7 @@ impl SpareKeeper {
             called_ms: latest_call_ms(worker),
         };
         let submission = self.reruns.spare(save).await;
-        if let Some(mut submission) = submission.filter(|it| fits(worker, &it.requirement)) {
+        if let Some(mut submission) = submission.filter(|it| worker.offer.fits(&it.requirement)) {
             submission.requirement = submission.requirement.with([(WORKER, &*name.0)]);
             attempt.call = self.scheduler.dispatch().submit(submission).await.ok();
             attempt.call.iter_mut().for_each(|call| call.on_drop(Absence::Left));
@@ -156,20 +156,4 @@ const fn takes_work(worker: &WorkerState) -> bool {
 fn latest_call_ms(worker: &WorkerState) -> u64 {
     let of_jobs = worker.runners.iter().filter(|runner| runner.identity != SPARE);
     of_jobs.map(|runner| runner.called_ms).max().unwrap_or(0)
-}
-
-/// Whether the worker could get a call with this requirement without being named in it.
-fn fits(WorkerState { offer, .. }: &WorkerState, requirement: &Platform) -> bool {
-    let is_met = |(name, value)| {
-        offer.satisfies((name, value))
-            || match routing(name, value) {
-                Routing::Required => false,
-                Routing::IfOffered | Routing::Never => true,
-                Routing::IfOfferedElseObeyed => {
-                    let (name, value) = offered_or_obeyed(name, value);
-                    offer.satisfies((&name, &value))
-                }
-            }
-    };
-    offer.platform.refusal_reason(requirement).is_none() && requirement.iter().all(is_met)
 }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_platform::names::WORKER;
+use bbb_platform::{Routing, names::WORKER, offered_or_obeyed, routing};
 use bytes::Bytes;
 
 use crate::{
@@ -60,6 +60,23 @@ impl WorkerOffer {
     /// Whether the worker satisfies one required property.
     pub fn satisfies(&self, required: (&str, &str)) -> bool {
         self.platform.satisfies(required) || bbb_platform::satisfies((WORKER, &self.name), required)
+    }
+
+    /// Whether the worker could get an operation that is submitted with this requirement, if no
+    /// other worker offered its hints.
+    pub fn fits(&self, requirement: &Platform) -> bool {
+        let is_met = |(name, value)| {
+            self.satisfies((name, value))
+                || match routing(name, value) {
+                    Routing::Required => false,
+                    Routing::IfOffered | Routing::Never => true,
+                    Routing::IfOfferedElseObeyed => {
+                        let (name, value) = offered_or_obeyed(name, value);
+                        self.satisfies((&name, &value))
+                    }
+                }
+        };
+        self.platform.refusal_reason(requirement).is_none() && requirement.iter().all(is_met)
     }
 
     /// The most leases that the worker is granted at once.

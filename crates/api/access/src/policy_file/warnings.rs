@@ -124,11 +124,13 @@ fn never_matching(rule: &Rule) -> Vec<Mistake> {
         }
     }
     if rule.rights == Rights::METRICS && !rule.instances.iter().any(|it| it == "*") {
-        let what = "the permission metrics counts only in all instances, so this rule opens nothing";
+        let what =
+            "the permission metrics counts only in all instances, so this rule opens nothing";
         found.push((what.to_owned(), "Leave out instances."));
     }
     if rule.rights.allows_any(Rights::INTERNET) && !rule.rights.allows_any(Rights::RUN) {
-        let what = "the permission internet counts only for the runners of run, which this rule lacks";
+        let what =
+            "the permission internet counts only for the runners of run, which this rule lacks";
         found.push((what.to_owned(), "Add run, or give network to actions that need it."));
     }
     found

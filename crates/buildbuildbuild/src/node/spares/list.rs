@@ -1,11 +1,7 @@
 //! The list of the calls that have made shared saves. Each is an object whose name begins with its
 //! time, and the leader deletes all but the latest of each series.
 
-use std::{
-    collections::HashSet,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use bbb_digest::{Digest, Function};
 use bbb_grpc::execution::SavingCall;
@@ -18,6 +14,8 @@ use tokio::{
     sync::mpsc,
     time::{Instant, timeout},
 };
+
+use crate::process::unix_ms;
 
 /// The folder of the objects.
 pub(in crate::node) const FOLDER: &str = "scheduler/spares-v1";
@@ -125,7 +123,7 @@ impl SaveList {
 
     fn current(&self) -> Vec<(&String, &StoredCall)> {
         let (mut seen, oldest_ms) =
-            (HashSet::new(), now_ms().saturating_sub(MAX_AGE.as_millis() as u64));
+            (HashSet::new(), unix_ms().saturating_sub(MAX_AGE.as_millis() as u64));
         let latest_first = self.list.entries().iter().rev();
         let current =
             latest_first.filter(|(_, it)| it.saved_ms > oldest_ms && seen.insert(&it.series));
@@ -152,7 +150,7 @@ impl StoredCall {
             hash: action.hex().to_string(),
             size: action.size_bytes().cast_signed(),
             series: format!("{series:016x}"),
-            saved_ms: now_ms(),
+            saved_ms: unix_ms(),
         }
     }
 
@@ -163,10 +161,6 @@ impl StoredCall {
             series: u64::from_str_radix(&self.series, 16).ok()?,
         })
     }
-}
-
-fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 #[cfg(test)]

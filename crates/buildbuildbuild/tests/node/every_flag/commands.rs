@@ -140,8 +140,10 @@ fn machine(terminal: &mut Terminal) {
     terminal.run("!deploy --dir=set-up --worker a --skip=b --switch", "not among the cluster's");
     terminal.run("!deploy --rotate --dry_run", "cannot be used with");
     terminal.run("!deploy --remove a --recover=b", "cannot be used with");
-    terminal
-        .run("!worker --server=$NODE --cache_dir=worker --sandbox=none", "lacks the permission work");
+    terminal.run(
+        "!worker --server=$NODE --cache_dir=worker --sandbox=none",
+        "lacks the permission work",
+    );
     terminal.run("sockaddr 127.0.0.7", "127.0.0.7\n");
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         terminal.run(&format!("completions {shell}"), "best_effort");

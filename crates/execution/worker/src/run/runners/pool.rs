@@ -9,7 +9,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use bbb_digest::Digest;
@@ -19,7 +19,7 @@ use bbb_scheduler::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, RunnerState, SPARE
 use bbb_sync::lock;
 use tokio::{sync::oneshot, time::Instant};
 
-use super::runner::Runner;
+use super::{runner::Runner, saves::now_ms};
 use crate::run::idle_memory::{IdlePool, Need, PoolUsage, Worth};
 
 /// An idle runner ends after this long, as an idle Bazel server does.
@@ -252,7 +252,7 @@ impl<R> Entry<R> {
             job_key: grant.job_key,
             job_calls: 1,
             is_busy: true,
-            called_ms: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64,
+            called_ms: now_ms(),
             ..wanted.state.clone()
         };
         let claim = Claim {
