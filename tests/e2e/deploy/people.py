@@ -113,15 +113,15 @@ class Builds(Repeated):
 class Calls(Repeated):
     """Calls of `run`, each of which reads a file that has just changed."""
 
-    def __init__(self, person: Shell) -> None:
-        self._person = person
+    def __init__(self, person: Shell, program: str = "buildbuildbuild", checkout: str = "app") -> None:
+        self._person, self._program, self._checkout = person, program, checkout
         # A call starts at most once, so it may end with 125 if the cluster breaks below it.
         self.may_be_lost = False
-        person.run("git init -q app")
+        person.run(f"git init -q {checkout}")
 
     def run(self) -> str:
         may_be_lost, text = self.may_be_lost, os.urandom(8).hex()
-        script = f"cd app; echo {text} >source; buildbuildbuild run -- sh -c 'sleep 2; cat source'"
+        script = f"cd {self._checkout}; echo {text} >source; {self._program} run -- sh -c 'sleep 2; cat source'"
         done = subprocess.run(["bash", "-ec", script], cwd=self._person.home, env=self._person.environment, capture_output=True, text=True)
         is_lost = done.returncode == 125 and (may_be_lost or self.may_be_lost)
         assert is_lost or (done.returncode, done.stdout) == (0, f"{text}\n"), done

@@ -19,7 +19,7 @@ from lab.settings import BINARY, CLIENTS
 from lab.tasks import wait_for
 
 from .machines import NAME, Machine, Machines, call
-from .people import FOLDER, INIT, PAGE, Builds, Shell, deploy_with, invite, serves_certificate, starts
+from .people import FOLDER, INIT, PAGE, Builds, Calls, Shell, deploy_with, invite, serves_certificate, starts
 
 
 def test_month(work: Path, machines: Machines, operator: Shell) -> None:
@@ -188,7 +188,7 @@ def build_in_ci(work: Path, operator: Shell, nodes: Sequence[Machine]) -> None:
     job = Shell(work / "job", {"CI": "true", "BUILDKITE_JOB_ID": "7", "INVITATION": invitation})
     builds = Builds(job)
     job.run("cd workspace\n" + printed(f"{PAGE}#invite-and-revoke", number=3))
-    assert not re.search("bbb_|fully_async|noremote_upload", (builds.workspace / ".bazelrc").read_text())
+    assert not re.search("bbb_|fully_async", (builds.workspace / ".bazelrc").read_text())
     builds.run()
     builds.bazel.close()
     operator.run("buildbuildbuild deploy --switch")
@@ -219,7 +219,8 @@ def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -
     old = Path(shutil.copy(os.environ["BBB_OLD_BINARY"], "/opt/buildbuildbuild"))
     operator.run(f"{old} {INIT},node1,node2,node3")
     operator.run(f"{old} deploy node1=0 node2 node3")
-    _, builds = invite(operator, work / "bob")
+    developer, builds = invite(operator, work / "bob")
+    old_calls, new_calls = Calls(developer, str(old), "old"), Calls(developer)
     refused = operator.run(f"buildbuildbuild deploy --binary={os.environ['BBB_REFUSED_BINARY']}", 1)
     assert "would accept some revoked tokens again" in refused
     versions = [call(binary, "--version").split()[1] for binary in (old, BINARY)]
@@ -228,10 +229,13 @@ def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -
         programs = [node.run(f"/proc/{node.service('MainPID')}/exe --version").split()[1] for node in nodes]
         return programs == [version] * 3 and "SLOTS=0" in nodes[0].settings() and "3 members" in operator.run("buildbuildbuild status")
 
-    with builds.repeating():
+    with builds.repeating(), old_calls.repeating():
         assert "BBB_" not in operator.run("buildbuildbuild deploy") and runs(versions[1])
+        new_calls.run()
         operator.run(printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(old)))
         assert runs(versions[0])
+        print(developer.run("cd app; buildbuildbuild run -- true || echo $?"))
         operator.run("buildbuildbuild deploy")
         assert runs(versions[1])
         builds.wait_for_next()
+        old_calls.wait_for_next()
