@@ -15,7 +15,7 @@ components:
 images:
   - name: buildbuildbuild
     newName: registry.example.org/buildbuildbuild
-    newTag: "0.6.0"
+    newTag: "0.7.0"
 configMapGenerator:
   - name: buildbuildbuild
     behavior: merge
