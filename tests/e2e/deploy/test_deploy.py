@@ -234,7 +234,7 @@ def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -
         new_calls.run()
         operator.run(printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(old)))
         assert runs(versions[0])
-        print(developer.run("cd app; buildbuildbuild run -- true || echo $?"))
+        assert "the node is too old for run" in developer.run("cd app; buildbuildbuild run -- true", 125)
         operator.run("buildbuildbuild deploy")
         assert runs(versions[1])
         builds.wait_for_next()
