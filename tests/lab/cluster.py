@@ -14,6 +14,7 @@ from .processes import Finished, run
 from .tasks import POLL_INTERVAL_S, wait_until
 
 FORMING_TIMEOUT_S = 120
+UPLOAD_TIMEOUT_S = 120
 CLEANUP_TIMEOUT_S = 30
 MAX_JOIN_ADDRESSES = 3
 
@@ -94,6 +95,12 @@ class Cluster:
             for node in nodes:
                 starts.create_task(node.start(peers))
         await wait_until("the cluster has formed", self._has_formed, FORMING_TIMEOUT_S)
+
+    async def until_uploaded(self) -> None:
+        async def is_uploaded() -> bool:
+            return not any([await node.pending() for node in self.running()])
+
+        await wait_until("nothing is pending", is_uploaded, UPLOAD_TIMEOUT_S)
 
     async def stop_all(self) -> None:
         await asyncio.gather(*(node.stop() for node in self.running()))

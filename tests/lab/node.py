@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -177,6 +178,12 @@ class Node:
             return {member["name"] for member in (await self.cluster_page())["members"] if not member["leaving"]}
         except OSError:
             return set()
+
+    async def pending(self) -> int:
+        """The number of entries that are not in the bucket yet."""
+        found = re.search(rb"(?m)^buildbuildbuild_write_back_pending (\d+)", (await self.get("/metrics"))[1])
+        assert found
+        return int(found[1])
 
     async def peer_bytes(self) -> int:
         """The blob bytes that this process has received from other nodes."""

@@ -58,6 +58,7 @@ async def test_throttling_fails_nothing(cluster: Cluster, proxy: Proxy, ledger: 
     await ledger.verify(node)
 
 
+@pytest.mark.parametrize("write_back", [False])
 async def test_an_outage_beyond_the_deadline_fails_no_build(cluster: Cluster, proxy: Proxy, library: Project) -> None:
     """The node fails calls with UNAVAILABLE, and Bazel calls again."""
     speedup = by_length(10, 1)

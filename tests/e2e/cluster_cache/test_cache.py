@@ -74,6 +74,7 @@ async def test_the_bucket_serves_once_what_three_nodes_want_at_once(
     nodes = await cluster.add_nodes(*[SLOTS] * 3)
     await ledger.write(nodes[1], seed + 2, 60)
     blobs = ledger.only("blob")
+    await cluster.until_uploaded()
     for node in nodes:
         node.lose()
     await cluster.start(nodes)
@@ -139,7 +140,9 @@ async def test_a_build_gets_hits_through_another_node(cluster: Cluster, proxy: P
 
 
 @pytest.mark.release
-async def test_a_build_passes_while_other_nodes_are_killed_hang_leave_and_join(cluster: Cluster, library: Project) -> None:
+async def test_a_build_passes_while_other_nodes_are_killed_hang_leave_and_join(
+    cluster: Cluster, library: Project, write_back: bool
+) -> None:
     entry, *others = await cluster.add_nodes(*[SLOTS] * 4)
     flags = ["--config=slow", "--jobs=16", "--remote_retries=10", "--remote_timeout=600", "//:some"]
     build = asyncio.create_task(library.build(entry.url, *flags))
@@ -155,7 +158,8 @@ async def test_a_build_passes_while_other_nodes_are_killed_hang_leave_and_join(c
         if fault == "leave":
             await node.stop()
         else:
-            node.lose()
+            # With write-back, two disks that are lost in a row may have had both copies of an entry.
+            (node.kill if write_back else node.lose)()
             await asyncio.sleep(fault != "kill")
         await node.start(cluster.running())
     first = await build

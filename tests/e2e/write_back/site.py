@@ -3,7 +3,6 @@
 import asyncio
 import os
 import random
-import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -66,17 +65,6 @@ class Site:
     def take_out(self, node: Node) -> Node:
         self.serving.remove(node)
         return node
-
-    async def pending(self, node: Node) -> int:
-        found = re.search(rb"(?m)^buildbuildbuild_write_back_pending (\d+)", (await node.get("/metrics"))[1])
-        assert found
-        return int(found[1])
-
-    async def until_uploaded(self) -> None:
-        async def is_uploaded() -> bool:
-            return not any([await self.pending(node) for node in self.cluster.running()])
-
-        await wait_until("nothing is pending", is_uploaded, TIMEOUT_S)
 
     # The ledger
 

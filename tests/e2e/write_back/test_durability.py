@@ -32,7 +32,7 @@ def damage_queue(node: Node, change: Callable[[bytes], bytes]) -> None:
 
 async def verify_bucket(site: Site) -> None:
     """A node with an empty disk has everything, after all others are gone."""
-    await site.until_uploaded()
+    await site.cluster.until_uploaded()
     for node in list(site.serving):
         site.take_out(node).lose()
     await site.verify(await site.add(1))
@@ -41,7 +41,7 @@ async def verify_bucket(site: Site) -> None:
 async def test_crash_of_all(site: Site) -> None:
     nodes = await site.add(4)
     replaced = await site.write(COUNT)
-    await site.until_uploaded()
+    await site.cluster.until_uploaded()
     async with site.bucket.refusing_packs():
         for entry in replaced:
             await site.replace(entry, nodes[0], outputs_at=nodes[2])
@@ -49,7 +49,7 @@ async def test_crash_of_all(site: Site) -> None:
             node.kill()
     # These have the results, but not the outputs.
     await asyncio.gather(*map(site.start, nodes[:2]))
-    await site.until_uploaded()
+    await site.cluster.until_uploaded()
     await asyncio.gather(*map(site.start, nodes[2:]))
     await site.verify()
     await verify_bucket(site)
@@ -104,7 +104,7 @@ async def test_loss_of_a_zone_and_of_all_preemptible_machines(site: Site) -> Non
 async def test_full_cache(site: Site) -> None:
     await site.add(3, "--cache_size=64MiB")
     await site.write(50, size=2 << 20)
-    await site.until_uploaded()
+    await site.cluster.until_uploaded()
     async with site.bucket.refusing_packs():
         await site.write(COUNT)
         # Each node reads more than its cache holds.
@@ -124,7 +124,7 @@ async def test_full_bucket(site: Site) -> None:
 async def test_half_of_the_time_to_live(site: Site) -> None:
     nodes = await site.add(3)
     await site.write(COUNT)
-    await site.until_uploaded()
+    await site.cluster.until_uploaded()
     await site.cluster.stop_all()
     await site.bucket.advance_clock(15 * 24 * 3600 - 600)
     await asyncio.gather(*map(site.start, nodes))

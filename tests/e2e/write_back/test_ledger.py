@@ -68,7 +68,7 @@ async def test_nothing_is_lost_missed_or_outdated(site: Site, members: int) -> N
             await fault(site)
             await agree(site.serving)
     await site.verify()
-    await site.until_uploaded()
+    await site.cluster.until_uploaded()
     await site.verify()
 
 
