@@ -14,7 +14,7 @@ from typing import Literal
 
 from lab.loopback import HOST
 from lab.node import Node
-from lab.reference.deployment import SLOTS, Deployment
+from lab.reference.deployment import NAME, PORT, SLOTS, Deployment
 from lab.reference.servers import until
 
 from .builds import Build
@@ -24,6 +24,7 @@ from .faults import crowded, dropped, frozen
 BLOB = "/cas/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
 # Under half of what the small machine offers, and more than other programs leave of it.
 LARGE_STEP = "dd if=/dev/zero of=/dev/null bs=300M count=1 status=none; sleep 3"
+EVENTS_RETRY_S = 8
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,14 @@ class Drill:
 
 def wait_until_aside(site: Deployment, node: Node) -> None:
     print(f"503 after {until('the node steps aside', lambda: site.health(node) == 503):.0f} s")
+
+
+def late_call_reaches_a_node(site: Deployment) -> bool:
+    """Calls the balancer after the pause that Bazel makes before it sends build events again."""
+    time.sleep(EVENTS_RETRY_S)
+    curl = ["curl", "--silent", "--include", "--cacert", site.admin["BBB_TLS_CERTIFICATE"], "--data", ""]
+    call = ["--header", "content-type: application/grpc", f"https://{NAME}:{PORT}/grpc.health.v1.Health/Check"]
+    return subprocess.run([*curl, *call], capture_output=True).stdout.startswith(b"HTTP/2 200")
 
 
 @contextmanager
@@ -84,6 +93,8 @@ def bucket_refuses_a_front(site: Deployment, _: Build) -> Iterator[None]:
         until("the node refuses clients", lambda: site.get(sick, BLOB, token)[0] == 503)
         yield
         assert site.get(sick, "/", token)[0] == 503
+        if site.variant.balancer == "nginx":
+            assert any(late_call_reaches_a_node(site) for _ in range(2)), "each retry of build events would go to the unfit node"
     until("the node returns", lambda: site.health(sick) == 200)
     assert site.get(sick, BLOB, token)[0] == 401
 

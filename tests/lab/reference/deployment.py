@@ -60,7 +60,7 @@ class Deployment:
         self.servers = Servers(self.folder, cleanup)
         self._cleanup = cleanup
         self._minio_port = minio_port
-        self._variant = variant
+        self.variant = variant
         bucket = [f"--bucket=s3://bbb/{self.name}", f"--endpoint=http://{HOST}:{minio_port}", "--region=us-east-1"]
         name = DNS_NAME if variant.balancer == "dns" else NAME
         addresses = [f"--tls_names={name}", f"--public_url=https://{name}", f"--listen={HOST}"]
@@ -98,7 +98,7 @@ class Deployment:
         bucket = BucketProxy(self.servers, self._minio_port)
         flags = [f"--config={self.folder}/cluster.env", f"--endpoint=http://{HOST}:{bucket.port}", *own_flags]
         prelude += " && unset AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY"
-        if self._variant.has_groups:
+        if self.variant.has_groups:
             prelude += f' && set -- setpriv --regid={bucket.port} --clear-groups "$@"'
         node = TlsNode(BINARY, self.folder / f"node-{len(self.buckets) + 1}", slots, flags, prelude, port)
         self.buckets[node] = bucket
@@ -131,7 +131,7 @@ class Deployment:
         self._cleanup.callback(subprocess.run, ["nft", "delete table ip names"], check=True)
 
     def _equip(self, node: Node) -> None:
-        self._cleanup.enter_context(self._variant.disk(node.folder / "cache"))
+        self._cleanup.enter_context(self.variant.disk(node.folder / "cache"))
         self._cleanup.callback(self.stop, node)
 
     # What an operator does and sees
