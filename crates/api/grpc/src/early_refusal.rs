@@ -189,7 +189,10 @@ fn missing_right(
         let advice = header_advice(TOKEN_HEADER, "TOKEN", request);
         return (
             Refusal::Unauthenticated,
-            format!("this call needs a credential with {lack}; {advice}"),
+            format!(
+                "this call needs a credential with {lack}; log in to this address with \
+                 `buildbuildbuild login`, or {advice}"
+            ),
         );
     }
     let advice = match need {

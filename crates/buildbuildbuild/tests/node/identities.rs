@@ -146,6 +146,26 @@ fn action(name: &str) -> reapi::Digest {
 }
 
 #[tokio::test]
+async fn a_refused_command_says_what_it_lacks() {
+    let policy = PolicyFile::new(POLICY);
+    let node = policy.node().await;
+    let checkout = tempfile::tempdir().unwrap();
+    assert!(
+        Command::new("git").args(["init", "-q"]).arg(checkout.path()).status().unwrap().success()
+    );
+    let refusal = |arguments: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"));
+        command.env_clear().env("HOME", policy.folder.path()).current_dir(checkout.path());
+        command.env("BBB_SERVER", format!("grpc://{}", node.address()));
+        String::from_utf8(command.args(arguments).output().unwrap().stderr).unwrap()
+    };
+    let said = refusal(&["report", &format!("--header=x-build-key={}", node.new_token("ci"))]);
+    assert!(said.contains("token:ci lacks the permission pages"), "{said}");
+    let said = refusal(&["run", "--", "true"]);
+    assert!(said.contains("`buildbuildbuild login`"), "{said}");
+}
+
+#[tokio::test]
 async fn a_token_is_made_and_revoked_on_one_node_and_obeyed_on_all() {
     let policy = PolicyFile::new(POLICY);
     let mut nodes = policy.cluster("--recheck_every=0").await;

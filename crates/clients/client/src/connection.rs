@@ -200,7 +200,9 @@ impl Connection {
         let (status, text) = self.exchange(method, path, body).await?;
         if !status.is_success() {
             let json: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
-            anyhow::bail!("{} ({status})", json["error"].as_str().unwrap_or(text.trim()));
+            let error = json["error"].as_str().unwrap_or(text.trim());
+            let detail = json["detail"].as_str().map(|it| format!(". {it}")).unwrap_or_default();
+            anyhow::bail!("{error}{detail} ({status})");
         }
         Ok(text)
     }
