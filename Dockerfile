@@ -1,6 +1,6 @@
 # Builds the image of docs/how-to/containers.md from this checkout.
 
-FROM rust:1.95-slim-bookworm AS compile
+FROM rust:1.100-slim-bookworm AS compile
 # `dev` compiles sooner, and runs slower.
 ARG CARGO_PROFILE=release
 COPY . /source

@@ -203,7 +203,7 @@ make_image() (
 make_manifests() (
   name=buildbuildbuild-$version-kubernetes stage=$(mktemp -d)
   trap 'rm -rf "$stage"' EXIT
-  cp -r "$packaging/kubernetes" "$stage/$name"
+  cp -R "$packaging/kubernetes" "$stage/$name"
   sed -i "s/newTag: .*/newTag: \"$version\"/" "$stage/$name/example/kustomization.yaml"
   stable_tar "$stage" --mode=u=rwX,go=rX "$name" | gzip -n "-$compression" >"$1"
 )
@@ -212,7 +212,7 @@ make_manifests() (
 make_chart() (
   stage=$(mktemp -d)
   trap 'rm -rf "$stage"' EXIT
-  cp -r "$packaging/helm/buildbuildbuild" "$stage"
+  cp -R "$packaging/helm/buildbuildbuild" "$stage"
   sed -Ei "s/^(version|appVersion): .*/\1: \"$version\"/" "$stage/buildbuildbuild/Chart.yaml"
   stable_tar "$stage" --mode=u=rwX,go=rX buildbuildbuild | gzip -n "-$compression" >"$1"
 )

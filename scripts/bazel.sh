@@ -69,7 +69,7 @@ write_offline_bazelrc() {
   : >"$bazelrc"
   installed=$(cd "$root/examples/primes" && bazel_raw setup info --lockfile_mode=off install_base 2>"$bazel_log") ||
     die "Bazel does not start; see $bazel_log"
-  cp -r --no-preserve=mode "$installed/platforms" "$modules"
+  cp -R --no-preserve=mode "$installed/platforms" "$modules"
   sed -nE '/repo_name = None/d; s/^bazel_dep\(name = "([^"]*)".*/\1/p' "$installed/embedded_tools/MODULE.bazel" | while read -r name; do
     mkdir -p "$modules/$name"
     echo "module(name = \"$name\")" >"$modules/$name/MODULE.bazel"

@@ -13,5 +13,5 @@ fuzz_target!(|output: &[u8]| {
         assert!(line.text().chars().all(|c| c == '\t' || !c.is_control()));
         styled += line.spans().filter(|span| span.1.classes().next().is_some()).count();
     }
-    assert_eq!(ansi::block(output).0.matches('<').count(), 2 + 2 * styled);
+    assert_eq!(ansi::block(output).into_string().matches('<').count(), 2 + 2 * styled);
 });

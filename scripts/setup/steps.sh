@@ -78,8 +78,8 @@ write_bazelrc_4() {
   new_repository remote_coverage_tools
   printf 'filegroup(name = "%s", visibility = ["//visibility:public"])\n' coverage_report_generator lcov_merger \
     >"$repositories/remote_coverage_tools/BUILD"
-  cp -r "$folder/usr/share/bazel/tools/platforms" "$repositories/platforms"
-  cp -r "$folder/usr/share/bazel/tools/skylib" "$repositories/bazel_skylib"
+  cp -R "$folder/usr/share/bazel/tools/platforms" "$repositories/platforms"
+  cp -R "$folder/usr/share/bazel/tools/skylib" "$repositories/bazel_skylib"
   {
     cat "$root/tests/bazel/common.bazelrc"
     for repository in "$repositories"/*; do echo "common --override_repository=${repository##*/}=$repository"; done
@@ -107,7 +107,7 @@ native_rules() {
 # These releases of abseil and googletest expect the C++ rules to be built in, which they are not in Bazel 9.
 adapt_to_bazel() {
   find "$folder" -name BUILD.bazel -exec sed -i '1i load("@rules_cc//cc:defs.bzl", "cc_binary", "cc_library", "cc_test")' {} +
-  cp -r "$root/tests/bazel/abseil/$tool/." "$folder"
+  cp -R "$root/tests/bazel/abseil/$tool/." "$folder"
 }
 
 # vendor_crate NAME VERSION: leaves the crate's source in `source`, and that of its locked dependencies in `vendor`.

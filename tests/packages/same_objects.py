@@ -12,7 +12,7 @@ import re
 import sys
 from typing import Any
 
-import yaml  # type: ignore[import-untyped]
+import yaml
 
 GENERATED_NAME = re.compile(r"\bbuildbuildbuild-[2456789bcdfghkmt]{10}\b")
 

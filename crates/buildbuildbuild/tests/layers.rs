@@ -24,7 +24,8 @@ const GROUPS: [&str; 9] = [
 ];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 71] = [
+const LAYERS: [(&str, u8); 72] = [
+    ("bbb-crypto", 0),
     ("bbb-dyn-async", 0),
     ("bbb-digest", 1),
     ("bbb-lifecycle", 1),

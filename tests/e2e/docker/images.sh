@@ -11,7 +11,7 @@ make_engine() {
   mkdir -p "$top"/usr/{sbin,lib/python3}
   ln -s iptables-nft "$top/usr/sbin/iptables"
   ln -s ip6tables-nft "$top/usr/sbin/ip6tables"
-  cp -r "$clients"/testcontainers/lib/python3.13/site-packages "$top/usr/lib/python3/dist-packages"
+  cp -R "$clients"/testcontainers/lib/python3.13/site-packages "$top/usr/lib/python3/dist-packages"
   add_files engine "${BBB_DOCKER_ROOT:-$clients/docker-image}" && add_files engine "$top"
 }
 

@@ -81,7 +81,7 @@ async def test_options_and_the_image_of_setup(cluster: Cluster, work: Path) -> N
         checkout = Checkout(work / "checkout", node.url, {"build.sh": script, "MODULE.bazel": "", ".gitignore": "/out\n"})
         (checkout.folder / "build.sh").chmod(0o755)
         checkout.environment["API_TOKEN"] = "value"
-        command = printed(f"{PAGE}#options").replace("rust:1.95", image)
+        command = printed(f"{PAGE}#options").replace("rust:1.100", image)
         assert COLD_START in (await run("sh", "-c", command, cwd=checkout.folder, env=checkout.environment)).stderr
         assert (checkout.folder / "out/report").read_text() == "release value\n"
 

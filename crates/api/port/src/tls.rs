@@ -19,7 +19,7 @@ use bbb_sync::with_causes;
 use tokio::time::sleep;
 use tokio_rustls::rustls::{
     self, RootCertStore, ServerConfig,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     server::{ResolvesServerCert, VerifierBuilderError, WebPkiClientVerifier},
     sign::{CertifiedKey, SigningKey, SingleCertAndKey},
@@ -133,7 +133,7 @@ impl ClientTls {
     /// Says when the certificate in use expires, if that is soon or past.
     pub fn expiry_warning(&self, now: SystemTime) -> Option<String> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        match self.files.certified(&current.texts, now, &ring::default_provider()) {
+        match self.files.certified(&current.texts, now, &bbb_crypto::provider()) {
             Ok(certified) => {
                 let left = in_largest_unit(certificate::expiring_in(certified.cert.first()?, now)?);
                 Some(format!("{}: its certificate expires in {left}", self.files.cert_file()))
@@ -227,7 +227,7 @@ impl TlsFiles {
     }
 
     fn config(&self, texts: &PemTexts, now: SystemTime) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(bbb_crypto::provider());
         let certified = self.certified(texts, now, &provider)?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder

@@ -8,13 +8,13 @@ use bbb_action_diff::{
 use bbb_digest::Digest;
 use bbb_html::section;
 use bbb_rows::Cause;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::urls;
 
 /// One section for each part of the action that changed.
-pub(crate) fn action(address: &AddressedBlob, diff: &ActionDiff) -> Markup {
+pub(crate) fn action(address: &AddressedBlob, diff: &ActionDiff) -> Html {
     let settings = [
         ("Environment", &diff.environment),
         ("Platform", &diff.platform),
@@ -31,21 +31,21 @@ pub(crate) fn action(address: &AddressedBlob, diff: &ActionDiff) -> Markup {
 }
 
 /// A root cause as a clause.
-pub(crate) fn cause(cause: &Cause) -> Markup {
+pub(crate) fn cause(cause: &Cause) -> Html {
     let (before, after) = cause.words();
     html! { (before) @if !cause.name.is_empty() { code { (cause.name) } } (after) }
 }
 
 /// The links to the files mask the secrets of the action at `address`, and of the `earlier` one for
 /// its side.
-pub(crate) fn files(address: &AddressedBlob, earlier: Digest, diff: &TreeDiff) -> Markup {
+pub(crate) fn files(address: &AddressedBlob, earlier: Digest, diff: &TreeDiff) -> Html {
     html! {
         @for change in &diff.changes { (file(address, earlier, change)) }
         @if diff.truncated { p.muted { "More files may differ; the comparison stopped here." } }
     }
 }
 
-pub(crate) fn lines(lines: &[DiffLine]) -> Markup {
+pub(crate) fn lines(lines: &[DiffLine]) -> Html {
     html! {
         pre.diff {
             @for line in lines {
@@ -60,7 +60,7 @@ pub(crate) fn lines(lines: &[DiffLine]) -> Markup {
     }
 }
 
-fn file(address: &AddressedBlob, earlier: Digest, change: &FileChange) -> Markup {
+fn file(address: &AddressedBlob, earlier: Digest, change: &FileChange) -> Html {
     html! {
         div.row {
             code { (change.path) }
@@ -83,7 +83,7 @@ fn file(address: &AddressedBlob, earlier: Digest, change: &FileChange) -> Markup
     }
 }
 
-fn values(changes: &[ValueChange]) -> Markup {
+fn values(changes: &[ValueChange]) -> Html {
     html! {
         pre.diff {
             @for change in changes {
@@ -95,6 +95,6 @@ fn values(changes: &[ValueChange]) -> Markup {
 }
 
 /// A bracketed remark about an invisible difference, such as trailing whitespace.
-fn note(text: &str) -> Markup {
+fn note(text: &str) -> Html {
     html! { @if !text.is_empty() { "  " em { "[" (text) "]" } } }
 }

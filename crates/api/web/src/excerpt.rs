@@ -13,7 +13,7 @@ use bbb_html::ansi::Screen;
 use bbb_html::{Url, format};
 use bbb_store::{Cas, ReadOptions};
 use futures::TryStreamExt;
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 use serde::Serialize;
 
 /// How much of the start and of the end of a blob is searched for an error.
@@ -50,7 +50,7 @@ pub(crate) struct Excerpt {
     #[serde(skip)]
     pub(crate) is_partial: bool,
     #[serde(skip)]
-    styled: Markup,
+    styled: Vec<Html>,
 }
 
 impl Excerpt {
@@ -100,16 +100,16 @@ impl Excerpt {
         for (index, line) in indexes.into_iter().filter_map(|at| Some((at, screen.line(at)?))) {
             match next.replace(index + 1) {
                 None => excerpt.line = index,
-                Some(next) if next < index => excerpt.push(GAP, &html! { span.muted { (GAP) } }),
+                Some(next) if next < index => excerpt.push(GAP, html! { span.muted { (GAP) } }),
                 Some(_) => {}
             }
             let text = format::clip(line.text(), MAX_LINE_CHARS);
-            let styled = if text == line.text() { line.render() } else { text.render() };
+            let styled = if text == line.text() { line.to_html() } else { text.to_html() };
             if error == Some(index) {
-                excerpt.push(&text, &html! { strong.first-error { (styled) } });
+                excerpt.push(&text, html! { strong.first-error { (styled) } });
                 excerpt.first_error = Some(text);
             } else {
-                excerpt.push(&text, &styled);
+                excerpt.push(&text, styled);
             }
         }
         excerpt
@@ -125,21 +125,21 @@ impl Excerpt {
         Self { name: name.to_owned(), url, ..self }
     }
 
-    fn push(&mut self, text: &str, styled: &Markup) {
+    fn push(&mut self, text: &str, styled: Html) {
         self.text.extend([text, "\n"]);
-        self.styled.0.extend([&styled.0, "\n"]);
+        self.styled.push(styled);
     }
 }
 
-impl Render for Excerpt {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for Excerpt {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
             @if let Some(error) = &self.error {
                 p.muted { (error) }
             } @else if !self.text.is_empty() {
-                pre.term { (self.styled) }
+                pre.term { @for line in &self.styled { (line) "\n" } }
             }
-        }
+        });
     }
 }
 
@@ -227,7 +227,7 @@ mod tests {
         let expected =
             format!("{error}\n{}…\nnote 196\nnote 197\nnote 198\nnote 199\n", numbered("note ", 7));
         assert_eq!(excerpt.text, expected);
-        assert!(excerpt.render().0.contains("no &lt;match&gt;</strong>"));
+        assert!(excerpt.to_html().into_string().contains("no &lt;match&gt;</strong>"));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 pub(crate) use bbb_html::Sentence;
 use bbb_html::{Tone, Url, status_icon};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use crate::request::PageRequest;
@@ -32,7 +32,7 @@ impl Headline {
 }
 
 /// Give the result to `Page::headlines`, which puts it above the filters.
-pub(crate) fn draw(request: &PageRequest, headlines: &[Headline]) -> Markup {
+pub(crate) fn draw(request: &PageRequest, headlines: &[Headline]) -> Html {
     html! { @if !headlines.is_empty() { ul.conclusions aria-label="Findings" {
         @for headline in headlines { li {
             (status_icon(headline.tone, icon_label(headline.tone)))

@@ -7,7 +7,7 @@ mod cells;
 mod rows;
 mod statuses;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(crate) use actions::{action_row_url, actions_table};
 pub(crate) use builds::{BuildListEntry, builds_table, filter_link};
@@ -16,6 +16,6 @@ pub(crate) use rows::{AllColumns, RowPage};
 pub(crate) use statuses::{action_status, build_status, found_no_worker, miss_label};
 
 /// Renders text between backticks as `<code>`.
-pub(crate) fn with_code(doc: &str) -> Markup {
+pub(crate) fn with_code(doc: &str) -> Html {
     html! { @for (index, part) in doc.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }

@@ -9,7 +9,7 @@ use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
 use bbb_scheduler::OperationState;
 use bbb_timeline::{BuildSummary, action_name};
 use bbb_tracker::{LiveAction, LiveActions, LiveStage, is_call, search_live};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::addressed_blob::{AddressedBlob, digest_text};
 use crate::listings::{build_link, first_non_empty};
@@ -99,7 +99,7 @@ pub(crate) fn age(action: &LiveAction) -> String {
 }
 
 /// A table cell with the action's stage, name, mnemonic and file. `link` wraps the name.
-pub(crate) fn title(action: &LiveAction, link: impl FnOnce(&str) -> Markup) -> Markup {
+pub(crate) fn title(action: &LiveAction, link: impl FnOnce(&str) -> Html) -> Html {
     let (tone, label) = stage(action);
     let file = action_name(&action.source, &action.output);
     html! {
@@ -124,7 +124,7 @@ pub(crate) fn table(actions: &[LiveAction]) -> Table {
 }
 
 /// A table cell with the action's worker, or with what it waits for.
-pub(crate) fn state(action: &LiveAction) -> Markup {
+pub(crate) fn state(action: &LiveAction) -> Html {
     let (_, label) = stage(action);
     html! {
         @if action.worker.is_empty() {

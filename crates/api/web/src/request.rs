@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use bbb_access::{Identities, cookies};
 use bbb_html::{AccessLevel, LayoutContext, Page, Theme, Url, banner};
 use bbb_row_index::RowIndex;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http::header::ACCEPT;
 use http::uri::Authority;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use crate::access::Visitor;
@@ -129,12 +129,12 @@ impl PageRequest {
     }
 
     /// A link; plain text if the visitor may not open it.
-    pub(crate) fn link(&self, url: &Url, label: impl maud::Render) -> Markup {
+    pub(crate) fn link(&self, url: &Url, label: impl maud::ToHtml) -> Html {
         html! { @if self.may_open(url) { a href=(url) { (label) } } @else { (label) } }
     }
 
     /// The button that leads to a link that shares a build.
-    pub(crate) fn share_button(&self, build: &str) -> Markup {
+    pub(crate) fn share_button(&self, build: &str) -> Html {
         html! { @if !self.is_restricted() { a.button href=(Url::new("/share").join(build)) { "Share" } } }
     }
 
@@ -180,6 +180,6 @@ impl PageRequest {
             served_by: if self.is_restricted() { "" } else { &served_by },
             has_json,
         };
-        Html(page.document(&frame)).into_response()
+        axum::response::Html(page.document(&frame)).into_response()
     }
 }

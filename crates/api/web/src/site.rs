@@ -11,7 +11,7 @@ use bbb_logs::Logs;
 use bbb_row_index::RowIndex;
 use bbb_scheduler::Dispatch;
 use bbb_tracker::Tracker;
-use maud::{Markup, Render};
+use maud::{Output, ToHtml};
 use serde::Serialize;
 
 use crate::{access::BrowserAccess, memo::BuildMemos};
@@ -173,9 +173,9 @@ pub(crate) struct Notice {
     pub(crate) detail: String,
 }
 
-impl Render for Notice {
-    fn render(&self) -> Markup {
-        banner(self.tone, &self.title, &self.detail)
+impl ToHtml for Notice {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(banner(self.tone, &self.title, &self.detail));
     }
 }
 

@@ -6,7 +6,7 @@ use bbb_access::{ListedToken, TokenHash, TokenKind, new_token};
 use bbb_html::{Column, Nav, Page, Table, Tone, Url, banner, command, empty, format, section};
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use crate::connect;
@@ -64,7 +64,7 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 /// A link to the page, for those who may open it.
-pub(crate) fn link(request: &PageRequest) -> Markup {
+pub(crate) fn link(request: &PageRequest) -> Html {
     let is_open = request.identities().is_ok() && request.visitor.is_administrator();
     html! { @if is_open { a.button href="/tokens" { "Tokens" } } }
 }
@@ -137,7 +137,7 @@ async fn make_token(request: &PageRequest, form: &TokenForm) -> Result<String, b
 }
 
 fn draw_token(request: &PageRequest, form: &TokenForm, token: &str) -> Page {
-    let invitation = |text: &str, note: Markup| {
+    let invitation = |text: &str, note: Html| {
         html! { div.stack {
             p { "Send it as you would a password. Its holder runs " code { "buildbuildbuild login - --bazelrc" } " and pastes it." }
             (command(text))
@@ -173,7 +173,7 @@ fn draw_token(request: &PageRequest, form: &TokenForm, token: &str) -> Page {
 }
 
 /// Asks whether to revoke the token `id`.
-fn confirmation(id: &str, tokens: &[ListedToken]) -> Markup {
+fn confirmation(id: &str, tokens: &[ListedToken]) -> Html {
     let Some(token) = tokens.iter().find(|token| token.id == id) else {
         return banner(Tone::Info, "No token has this id", "It may be revoked already.");
     };
@@ -238,7 +238,7 @@ fn new_form_id(request: &PageRequest) -> String {
     format!("{}-{}", request.now, TokenHash::of(&new_token()))
 }
 
-fn draw_form(form: &TokenForm) -> Markup {
+fn draw_form(form: &TokenForm) -> Html {
     html! {
         form.stack.narrow method="post" action="/tokens" autocomplete="off" {
             @if let Some(problem) = &form.problem { (banner(Tone::Bad, "There is no invitation", problem)) }

@@ -72,8 +72,8 @@ fn parent(left: &Hash, right: &Hash) -> Hash {
     let mut state = PARENT_STATE;
     compress256(&mut state, &[block]);
     let mut hash = [0; 32];
-    for ((bytes, word), initial) in hash.chunks_exact_mut(4).zip(state).zip(PARENT_STATE) {
-        bytes.copy_from_slice(&word.wrapping_sub(initial).to_be_bytes());
+    for ((bytes, word), initial) in hash.as_chunks_mut().0.iter_mut().zip(state).zip(PARENT_STATE) {
+        *bytes = word.wrapping_sub(initial).to_be_bytes();
     }
     hash
 }

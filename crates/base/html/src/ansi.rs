@@ -11,7 +11,7 @@ mod terminal;
 #[cfg(test)]
 mod tests;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub use screen::{Line, Screen};
 pub use style::Style;
@@ -21,12 +21,12 @@ pub use terminal::{MAX_COLUMNS, parse};
 pub const CSS: crate::Asset = crate::asset!("ansi.css");
 
 /// All of `output` as a `<pre>` element.
-pub fn block(output: &[u8]) -> Markup {
+pub fn block(output: &[u8]) -> Html {
     tail(output, usize::MAX)
 }
 
 /// The last `lines` lines of `output` as a `<pre>` element.
-pub fn tail(output: &[u8], lines: usize) -> Markup {
+pub fn tail(output: &[u8], lines: usize) -> Html {
     let screen = parse(output);
     html! {
         pre.term {

@@ -6,7 +6,7 @@
 mod grid;
 mod scale;
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 pub use grid::{Cell, HeatMap, Shade};
 pub use scale::Unit;
@@ -160,7 +160,7 @@ impl<'a> Chart<'a> {
         series.values[column].map_or_else(|| NONE.to_owned(), |value| self.unit.format(value))
     }
 
-    fn plot(&self) -> Markup {
+    fn plot(&self) -> Html {
         let tops = |series| {
             (0..self.labels.len())
                 .filter_map(move |column| Some(self.extent(series, column)?[UPPER]))
@@ -196,7 +196,7 @@ impl<'a> Chart<'a> {
         }
     }
 
-    fn tooltip(&self, column: usize) -> Markup {
+    fn tooltip(&self, column: usize) -> Html {
         html! {
             rect x=(percent(self.x(column, 0.0))) width=(percent(self.x(1, 0.0))) height="100%" {
                 title {
@@ -216,8 +216,8 @@ impl<'a> Chart<'a> {
             let label = html! { @if let Some(url) = self.links.get(column) { a href=(url) { (label) } } @else { (label) } };
             let texts: Vec<_> =
                 self.series.iter().map(|series| self.text(series, column)).collect();
-            let mut cells: Vec<&dyn Render> = vec![&label];
-            cells.extend(texts.iter().map(|text| text as &dyn Render));
+            let mut cells: Vec<&dyn ToHtml> = vec![&label];
+            cells.extend(texts.iter().map(|text| text as &dyn ToHtml));
             table.row(&cells);
         }
         table
@@ -237,9 +237,9 @@ impl Series<'_> {
     }
 }
 
-impl Render for Chart<'_> {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for Chart<'_> {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
             figure.chart aria-label=(self.title) {
                 @if self.series.len() > 1 {
                     ul.legend {
@@ -249,7 +249,7 @@ impl Render for Chart<'_> {
                 (self.plot())
                 details { summary { "Show as a table" } (self.table()) }
             }
-        }
+        });
     }
 }
 
@@ -274,7 +274,9 @@ mod tests {
         );
         // The axis ends at 4 and y counts from the top, so `b` spans 75 to 0. A bar covers 70% of
         // its column.
-        assert!(chart.render().0.contains("M 15.00,0.0 85.00,0.0 85.00,75.0 15.00,75.0"));
+        assert!(
+            chart.to_html().into_string().contains("M 15.00,0.0 85.00,0.0 85.00,75.0 15.00,75.0")
+        );
     }
 
     #[test]
@@ -282,14 +284,21 @@ mod tests {
         let chart = chart(4).series("a", Mark::Line(1), [Some(4.0), Some(2.0), None, Some(1.0)]);
         // Each column is 25 wide, and the axis ends at 4. The single value is a line as wide as a
         // bar.
-        assert!(chart.render().0.contains("M 12.50,0.0 37.50,50.0M 78.75,75.0 96.25,75.0\""));
+        assert!(
+            chart
+                .to_html()
+                .into_string()
+                .contains("M 12.50,0.0 37.50,50.0M 78.75,75.0 96.25,75.0\"")
+        );
     }
 
     #[test]
     fn odd_values_and_labels_give_valid_markup() {
         for columns in 0..4 {
-            let html =
-                chart(columns).series("a", Mark::Bars(1), [Some(0.0), Some(f64::NAN)]).render().0;
+            let html = chart(columns)
+                .series("a", Mark::Bars(1), [Some(0.0), Some(f64::NAN)])
+                .to_html()
+                .into_string();
             assert!(!["NaN", "inf", "<b>"].iter().any(|text| html.contains(text)), "{html}");
         }
     }

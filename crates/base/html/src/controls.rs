@@ -1,18 +1,18 @@
 //! The web UI's tabs, filter forms and paging links. Their state is in the URL, so they work
 //! without JavaScript.
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 use crate::format;
 use crate::url::Url;
 
 /// A button that copies `text`, or the element before the button if `text` is empty.
-pub fn copy_button(label: &str, text: &str) -> Markup {
+pub fn copy_button(label: &str, text: &str) -> Html {
     html! { button.needs-script type="button" data-copy=(text) aria-live="polite" { (label) } }
 }
 
 /// Links to the neighbouring pages of a list, beside a summary such as `1–200 of 950`.
-pub fn paging(summary: &str, previous: Option<Url>, next: Option<Url>) -> Markup {
+pub fn paging(summary: &str, previous: Option<Url>, next: Option<Url>) -> Html {
     html! {
         @if previous.is_some() || next.is_some() {
             div.paging {
@@ -26,7 +26,7 @@ pub fn paging(summary: &str, previous: Option<Url>, next: Option<Url>) -> Markup
 
 /// Links to the views of one subject, one of which is current.
 #[derive(Debug, Default)]
-pub struct Tabs(Vec<Markup>);
+pub struct Tabs(Vec<Html>);
 
 impl Tabs {
     /// No tabs yet.
@@ -50,14 +50,14 @@ impl Tabs {
     }
 
     /// The compact form, for a choice within a page such as a time range.
-    pub fn segmented(&self, label: &str) -> Markup {
+    pub fn segmented(&self, label: &str) -> Html {
         html! { div.segmented role="group" aria-label=(label) { @for tab in &self.0 { (tab) } } }
     }
 }
 
-impl Render for Tabs {
-    fn render(&self) -> Markup {
-        html! { nav.tabs aria-label="Views" { @for tab in &self.0 { (tab) } } }
+impl ToHtml for Tabs {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! { nav.tabs aria-label="Views" { @for tab in &self.0 { (tab) } } });
     }
 }
 
@@ -69,7 +69,7 @@ pub struct Filters<'a> {
     cleared: Url,
     /// Whether any field has a value.
     active: bool,
-    fields: Vec<Markup>,
+    fields: Vec<Html>,
 }
 
 impl<'a> Filters<'a> {
@@ -121,21 +121,21 @@ impl<'a> Filters<'a> {
         self
     }
 
-    fn field(mut self, name: &str, label: &str, input: &Markup) -> Self {
+    fn field(mut self, name: &str, label: &str, input: &Html) -> Self {
         self.active |= self.url.get(name).is_some();
         self.fields.push(html! { label { span { (label) } (input) } });
         self
     }
 }
 
-impl Render for Filters<'_> {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for Filters<'_> {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
             form.filters action=(self.url.path()) {
                 @for field in &self.fields { (field) }
                 button { "Apply" }
                 @if self.active { a.button.plain href=(self.cleared) { "Clear" } }
             }
-        }
+        });
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 pub use bbb_platform::decimal::format_bytes as bytes;
 use chrono::{DateTime, SecondsFormat};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Stands for a value that is unknown or does not apply.
 pub const NONE: &str = "–";
@@ -94,16 +94,16 @@ pub fn clip(text: &str, max_chars: usize) -> String {
 }
 
 /// A date and time: in the reader's zone, or in UTC without JavaScript.
-pub fn time(unix_ms: i64) -> Markup {
+pub fn time(unix_ms: i64) -> Html {
     time_element(unix_ms, false)
 }
 
 /// Like [`time`], but `5 min ago` within the last day.
-pub fn ago(unix_ms: i64) -> Markup {
+pub fn ago(unix_ms: i64) -> Html {
     time_element(unix_ms, true)
 }
 
-fn time_element(unix_ms: i64, relative: bool) -> Markup {
+fn time_element(unix_ms: i64, relative: bool) -> Html {
     let Some(time) = DateTime::from_timestamp_millis(unix_ms).filter(|_| unix_ms > 0) else {
         return html! { (NONE) };
     };

@@ -21,7 +21,7 @@ pub mod chart;
 pub mod format;
 
 pub use asset::{Asset, ICON, SITE_CSS, SITE_JS};
-pub use blocks::{Figures, KeyValues, banner, command, empty, section, section_with};
+pub use blocks::{Figures, KeyValues, banner, command, empty, non_empty, section, section_with};
 pub use controls::{Filters, Tabs, copy_button, paging};
 pub use page::{AccessLevel, LayoutContext, Nav, Page, Theme};
 pub use sentence::Sentence;

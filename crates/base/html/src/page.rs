@@ -1,9 +1,10 @@
 //! The web UI's page layout. A handler fills a [`Page`] with a heading and content, and
 //! [`Page::document`] adds the navigation, search box and footer.
 
-use maud::{DOCTYPE, Markup, Render, html};
+use maud::{DOCTYPE, Html, ToHtml, html};
 
 use crate::asset::{Asset, ICON, SITE_CSS, SITE_JS};
+use crate::blocks::non_empty;
 use crate::format::clip;
 use crate::url::Url;
 
@@ -101,7 +102,7 @@ pub struct LayoutContext<'a> {
     /// Decides whether the navigation and the sign-out button appear.
     pub access_level: AccessLevel,
     /// Banners that concern every page.
-    pub banners: Markup,
+    pub banners: Html,
     /// The answering node and its version.
     pub served_by: &'a str,
     /// Whether to link to the page's JSON form.
@@ -113,12 +114,12 @@ pub struct LayoutContext<'a> {
 pub struct Page {
     nav: Nav,
     title: String,
-    crumbs: Vec<Markup>,
-    meta: Vec<Markup>,
-    actions: Vec<Markup>,
-    tabs: Markup,
-    headlines: Markup,
-    body: Markup,
+    crumbs: Vec<Html>,
+    meta: Vec<Html>,
+    actions: Vec<Html>,
+    tabs: Html,
+    headlines: Vec<Html>,
+    body: Vec<Html>,
     assets: Vec<Asset>,
     live: bool,
 }
@@ -136,32 +137,32 @@ impl Page {
     }
 
     /// Adds an item to the line below the heading, unless it is empty. A status comes first.
-    pub fn meta(mut self, item: impl Render) -> Self {
-        self.meta.extend(Some(item.render()).filter(|item| !item.0.is_empty()));
+    pub fn meta(mut self, item: impl ToHtml) -> Self {
+        self.meta.extend(non_empty(item));
         self
     }
 
     /// Adds a button opposite the heading.
-    pub fn action(mut self, button: impl Render) -> Self {
-        self.actions.push(button.render());
+    pub fn action(mut self, button: impl ToHtml) -> Self {
+        self.actions.push(button.to_html());
         self
     }
 
     /// Sets the tabs below the heading.
-    pub fn tabs(self, tabs: impl Render) -> Self {
-        Self { tabs: tabs.render(), ..self }
+    pub fn tabs(self, tabs: impl ToHtml) -> Self {
+        Self { tabs: tabs.to_html(), ..self }
     }
 
     /// Appends to the page's headlines and notices, which stand above all [`body`](Self::body)
     /// content, filters included.
-    pub fn headlines(mut self, headlines: impl Render) -> Self {
-        headlines.render_to(&mut self.headlines.0);
+    pub fn headlines(mut self, headlines: impl ToHtml) -> Self {
+        self.headlines.push(headlines.to_html());
         self
     }
 
     /// Appends content.
-    pub fn body(mut self, content: impl Render) -> Self {
-        content.render_to(&mut self.body.0);
+    pub fn body(mut self, content: impl ToHtml) -> Self {
+        self.body.push(content.to_html());
         self
     }
 
@@ -202,8 +203,8 @@ impl Page {
                     main #main tabindex="-1" data-live[self.live] {
                         div.stack { (layout.banners) }
                         (self.heading(layout))
-                        div.stack { (self.headlines) }
-                        (self.body)
+                        div.stack { @for part in &self.headlines { (part) } }
+                        @for part in &self.body { (part) }
                     }
                     (footer(layout))
                 }
@@ -212,7 +213,7 @@ impl Page {
         document.into_string()
     }
 
-    fn top_bar(&self, layout: &LayoutContext<'_>) -> Markup {
+    fn top_bar(&self, layout: &LayoutContext<'_>) -> Html {
         let query = layout.url.get("q").filter(|_| layout.url.path() == "/search");
         let may_open = |(nav, ..): &(Nav, &str, &str)| {
             !matches!(
@@ -240,7 +241,7 @@ impl Page {
         }
     }
 
-    fn heading(&self, layout: &LayoutContext<'_>) -> Markup {
+    fn heading(&self, layout: &LayoutContext<'_>) -> Html {
         html! {
             header.heading {
                 div.title {
@@ -257,7 +258,7 @@ impl Page {
     }
 }
 
-fn footer(layout: &LayoutContext<'_>) -> Markup {
+fn footer(layout: &LayoutContext<'_>) -> Html {
     html! {
         footer.bottom {
             span { (layout.served_by) }

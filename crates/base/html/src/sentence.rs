@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display};
 
-use maud::{Markup, Render, html};
+use maud::{Output, ToHtml, html};
 use serde::{Serialize, Serializer};
 
 /// Fixed wording and user-supplied names, kept apart so that each output format can quote the
@@ -58,11 +58,11 @@ impl Serialize for Sentence {
     }
 }
 
-impl Render for Sentence {
-    fn render(&self) -> Markup {
-        html! { @for part in &self.0 { @match part {
+impl ToHtml for Sentence {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! { @for part in &self.0 { @match part {
             SentencePart::Words(words) => (words),
             SentencePart::Name(name) => code { (name) },
-        } } }
+        } } });
     }
 }

@@ -1,7 +1,7 @@
 //! Status icons, and bars that show proportions. Each has a shape or a label beside its colour, so
 //! that colour is never the only signal.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::url::Url;
 
@@ -40,27 +40,27 @@ impl Tone {
 }
 
 /// An icon and its label.
-pub fn status(tone: Tone, label: &str) -> Markup {
+pub fn status(tone: Tone, label: &str) -> Html {
     html! { span.status.(tone.class()) { (label) } }
 }
 
 /// The icon alone; `label` is its tooltip and its name for screen readers.
-pub fn status_icon(tone: Tone, label: &str) -> Markup {
+pub fn status_icon(tone: Tone, label: &str) -> Html {
     html! { span.status.(tone.class()) role="img" title=(label) {} }
 }
 
 /// A small bar that accompanies a number in a table.
-pub fn meter(part: u64, whole: u64) -> Markup {
+pub fn meter(part: u64, whole: u64) -> Html {
     html! { svg.meter aria-hidden="true" { rect height="100%" width=(share(part, whole)) {} } }
 }
 
 /// One bar of up to six named parts, with a legend whose values `show` formats.
-pub fn stacked_bar(parts: &[(&str, u64)], show: fn(u64) -> String) -> Markup {
+pub fn stacked_bar(parts: &[(&str, u64)], show: fn(u64) -> String) -> Html {
     linked_stacked_bar(parts, &[], show)
 }
 
 /// A [`stacked_bar`] whose parts open `urls`, in the same order.
-pub fn linked_stacked_bar(parts: &[(&str, u64)], urls: &[Url], show: fn(u64) -> String) -> Markup {
+pub fn linked_stacked_bar(parts: &[(&str, u64)], urls: &[Url], show: fn(u64) -> String) -> Html {
     let sum =
         |end: usize| parts[..end].iter().map(|&(_, value)| value).fold(0, u64::saturating_add);
     let total = sum(parts.len());

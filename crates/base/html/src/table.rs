@@ -1,6 +1,6 @@
 //! The web UI's HTML tables. Each [`Column`] decides its alignment and its wrapping.
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 use crate::url::Url;
 
@@ -9,7 +9,7 @@ const NUMBER: &str = "num";
 /// The heading and the layout of a column.
 #[derive(Clone, Debug)]
 pub struct Column {
-    heading: Markup,
+    heading: Html,
     /// The text of the heading.
     label: String,
     class: Option<&'static str>,
@@ -23,7 +23,7 @@ impl Column {
 
     /// Short text on one line.
     pub fn text(heading: &str) -> Self {
-        Self { heading: heading.render(), label: heading.to_owned(), class: None }
+        Self { heading: heading.to_html(), label: heading.to_owned(), class: None }
     }
 
     /// Sentences, which wrap.
@@ -50,7 +50,7 @@ impl Column {
 pub struct Table {
     label: String,
     columns: Vec<Column>,
-    rows: Vec<Markup>,
+    rows: Vec<Html>,
 }
 
 impl Table {
@@ -60,21 +60,21 @@ impl Table {
     }
 
     /// Adds a row with one cell for each column.
-    pub fn row(&mut self, cells: &[&dyn Render]) {
+    pub fn row(&mut self, cells: &[&dyn ToHtml]) {
         debug_assert_eq!(cells.len(), self.columns.len(), "cells of {}", self.label);
         let has_cards = self.has_cards();
         self.rows.push(html! {
             tr {
                 @for (cell, column) in cells.iter().zip(&self.columns) {
-                    td class=[column.class] data-label=[has_cards.then_some(&column.label)] { (cell.render()) }
+                    td class=[column.class] data-label=[has_cards.then_some(&column.label)] { (cell.to_html()) }
                 }
             }
         });
     }
 
     /// The table, or `otherwise` if it has no rows.
-    pub fn or(&self, otherwise: Markup) -> Markup {
-        if self.rows.is_empty() { otherwise } else { self.render() }
+    pub fn or(&self, otherwise: Html) -> Html {
+        if self.rows.is_empty() { otherwise } else { self.to_html() }
     }
 
     /// A phone has room for two columns, or for a name and two numbers.
@@ -87,9 +87,9 @@ impl Table {
     }
 }
 
-impl Render for Table {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for Table {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
             div.table.cards[self.has_cards()] tabindex="0" role="group" aria-label=(self.label) {
                 table {
                     thead { tr {
@@ -98,6 +98,6 @@ impl Render for Table {
                     tbody { @for row in &self.rows { (row) } }
                 }
             }
-        }
+        });
     }
 }

@@ -82,9 +82,9 @@ impl Display for Url {
     }
 }
 
-impl maud::Render for Url {
-    fn render_to(&self, buffer: &mut String) {
-        self.to_string().render_to(buffer);
+impl maud::ToHtml for Url {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output.push(maud::display(self));
     }
 }
 

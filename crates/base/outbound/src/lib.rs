@@ -24,7 +24,7 @@ pub fn http_client(
     url: &Url,
     configure: impl Fn(ClientBuilder) -> ClientBuilder,
 ) -> reqwest::Result<Client> {
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    bbb_crypto::install();
     let is_direct =
         NoProxy::from_env().is_some_and(|it| it.contains(url.host_str().unwrap_or_default()));
     let builder = || {

@@ -23,7 +23,7 @@ impl NoProxy {
         let items: Vec<_> = items.map(|it| if it == "*" { Self::ALL_HOSTS } else { it }).collect();
         // The matcher only applies the list, so its proxy is a placeholder.
         let matcher = Matcher::builder().all("http://any").no(items.join(","));
-        (!items.is_empty()).then(|| Self(matcher.build()))
+        (!items.is_empty()).then(|| Self(matcher.build_lossy()))
     }
 
     /// Whether the host of a URL is listed.

@@ -33,10 +33,7 @@ pub(crate) async fn extend_start() -> Infallible {
 /// has no `scheduler`.
 pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup) {
     notify(NotifyState::Ready);
-    let mut timeout_us = 0;
-    if !sd_notify::watchdog_enabled(/* unset_env */ false, &mut timeout_us) {
-        return;
-    }
+    let Some(timeout) = sd_notify::watchdog_enabled() else { return };
     tasks.spawn_until_stop("watchdog", async move {
         loop {
             // This answers only if the runtime and the task that holds the node's operations
@@ -45,7 +42,7 @@ pub(crate) fn notify_ready(scheduler: Option<SchedulerHandle>, tasks: &TaskGroup
                 scheduler.local_work().await;
             }
             notify(NotifyState::Watchdog);
-            sleep(Duration::from_micros(timeout_us) / 4).await;
+            sleep(timeout / 4).await;
         }
     });
 }
@@ -83,7 +80,7 @@ pub(crate) fn notify_stopping() {
 }
 
 fn notify(state: NotifyState<'_>) {
-    if let Err(error) = sd_notify::notify(/* unset_env */ false, &[state]) {
+    if let Err(error) = sd_notify::notify(&[state]) {
         tracing::warn!(%error, "Failed to notify the service manager; it may restart the node. Check NOTIFY_SOCKET, and unset it if systemd does not manage this process");
     }
 }

@@ -84,7 +84,7 @@ const TIMEOUT: &str = "24h";
 /// The command line of `run`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
-    /// The container image, like rust:1.95, or none [default: that of `setup bazel --image`, or
+    /// The container image, like rust:1.100, or none [default: that of `setup bazel --image`, or
     /// else the worker's tools]
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,

@@ -297,7 +297,7 @@ async fn github_token(url: &str, request_token: &str) -> anyhow::Result<String> 
     struct TokenResponse {
         value: String,
     }
-    let _already_installed = rustls::crypto::ring::default_provider().install_default();
+    bbb_crypto::install();
     let mut client = reqwest::Client::builder().no_proxy();
     if let Some(Proxy { uri, authorization, .. }) = Proxy::for_target(&url.parse()?)? {
         let proxy = reqwest::Proxy::all(uri.to_string())?;

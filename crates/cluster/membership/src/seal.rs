@@ -34,7 +34,7 @@ use std::{
 };
 
 use bbb_sync::lock;
-use chacha20poly1305::{AeadInPlace as _, KeyInit as _, Tag, XChaCha20Poly1305, XNonce};
+use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 
 use crate::keys::{KeyId, KeyRing};
 
@@ -205,7 +205,7 @@ impl Sealer {
         packet.extend_from_slice(payload);
         let (clear, secret) = packet.split_at_mut(HEADER_BYTES + NONCE_BYTES);
         let tag = cipher
-            .encrypt_in_place_detached(XNonce::from_slice(&nonce), &clear[..HEADER_BYTES], secret)
+            .encrypt_inout_detached(&nonce.into(), &clear[..HEADER_BYTES], secret.into())
             .expect("shorter than the cipher's limit");
         packet.extend_from_slice(&tag);
         packet
@@ -294,9 +294,8 @@ impl SealedPacket<'_> {
     fn decrypt(&self, cipher: &XChaCha20Poly1305) -> Option<Vec<u8>> {
         let (secret, tag) = self.sealed.split_last_chunk::<TAG_BYTES>()?;
         let mut secret = secret.to_vec();
-        let nonce = XNonce::from_slice(self.nonce);
-        let tag = Tag::from_slice(tag);
-        cipher.decrypt_in_place_detached(nonce, self.header, &mut secret, tag).ok()?;
+        let buffer = secret.as_mut_slice().into();
+        cipher.decrypt_inout_detached(self.nonce.into(), self.header, buffer, tag.into()).ok()?;
         Some(secret)
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::BoxError;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rustls::{ServerConfig, crypto::ring, pki_types::PrivatePkcs8KeyDer};
+use rustls::{ServerConfig, pki_types::PrivatePkcs8KeyDer};
 use tokio_rustls::TlsAcceptor;
 
 pub(crate) struct ProxyCa {
@@ -35,7 +35,7 @@ impl ProxyCa {
         let params = CertificateParams::new([host.trim_matches(['[', ']']).to_owned()])?;
         let certificate = params.signed_by(&self.server_key, &self.issuer)?;
         let key = PrivatePkcs8KeyDer::from(self.server_key.serialize_der());
-        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(bbb_crypto::provider()))
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(vec![certificate.into()], key.into())?;

@@ -198,13 +198,13 @@ fn plist_string<'a>(plist: &'a str, key: &str) -> Option<&'a str> {
     let mut follows_key = false;
     loop {
         match reader.read_event().ok()? {
-            Event::Start(tag) if matches!(tag.name().as_ref(), b"key" | b"string") => {
+            Event::Start(tag) if matches!(tag.name().as_ref(), "key" | "string") => {
                 let span = reader.read_to_end(tag.name()).ok()?;
                 let text = plist.get(span.start as usize..span.end as usize)?.trim();
                 if follows_key {
-                    return (tag.name().as_ref() == b"string").then_some(text);
+                    return (tag.name().as_ref() == "string").then_some(text);
                 }
-                follows_key = tag.name().as_ref() == b"key" && text == key;
+                follows_key = tag.name().as_ref() == "key" && text == key;
             }
             Event::Eof => return None,
             _ => {}

@@ -25,7 +25,8 @@ pub(crate) struct Malformed;
 
 /// Encodes `message` as a whole frame. Fails if the body is longer than [`MAX_FRAME_BYTES`].
 pub(crate) fn to_frame(message: &impl Serialize) -> Result<Vec<u8>, Malformed> {
-    let mut frame = postcard::to_extend(message, vec![0; LENGTH_BYTES]).map_err(|_| Malformed)?;
+    let mut frame = vec![0; LENGTH_BYTES];
+    postcard::to_extend(message, &mut frame).map_err(|_| Malformed)?;
     let length = frame.len() - LENGTH_BYTES;
     if length > MAX_FRAME_BYTES {
         return Err(Malformed);
@@ -37,10 +38,7 @@ pub(crate) fn to_frame(message: &impl Serialize) -> Result<Vec<u8>, Malformed> {
 
 /// Decodes a frame body. Rejects trailing bytes.
 pub(crate) fn from_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Malformed> {
-    match postcard::take_from_bytes(body) {
-        Ok((message, [])) => Ok(message),
-        _ => Err(Malformed),
-    }
+    postcard::from_bytes_exact(body).map_err(|_| Malformed)
 }
 
 /// Takes the next whole body off the front of `received`; `None` until there is one.

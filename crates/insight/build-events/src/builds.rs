@@ -111,7 +111,7 @@ impl Builds {
         let memory_bytes = memory_bytes.max(MIN_MEMORY_BYTES);
         Self {
             store: Arc::new(EventStore::new(store, spool)),
-            cache: Arc::new(Mutex::new(Cache::with_weighter(256, memory_bytes, ByMemory))),
+            cache: Arc::new(Mutex::new(Cache::with_weighter(memory_bytes, ByMemory))),
             large_loads: Arc::new(Semaphore::new(1)),
             max_model_bytes: (memory_bytes / 10 * 9) as usize,
         }

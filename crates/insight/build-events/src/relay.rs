@@ -36,7 +36,7 @@ impl RelayedEvent {
     /// Shows each text that people may read to `rewrite`, which may return another.
     pub fn rewrite_text(&mut self, rewrite: &(dyn Fn(&str) -> Option<String> + Sync)) {
         let rewrite = |field: &str, text: &str| {
-            rewrite(Some(text).filter(|_| !STRUCTURAL_FIELDS.contains(&field))?)
+            rewrite((!STRUCTURAL_FIELDS.contains(&field)).then_some(text)?)
         };
         let mut filter = Filter::rewriting(&REQUEST, &rewrite);
         filter.push(&self.encode());

@@ -134,7 +134,7 @@ impl EventStore {
         self.spool_written.notify_one();
         let size = bytes.len() as u64 + FILE_BYTES;
         let grown = |total| Some(total + size).filter(|total| *total <= spool.max_bytes);
-        if self.spooled_bytes.fetch_update(Relaxed, Relaxed, grown).is_err() {
+        if self.spooled_bytes.try_update(Relaxed, Relaxed, grown).is_err() {
             let source = "it is full".into();
             return Err(object_store::Error::Generic { store: "spool", source }.into());
         }

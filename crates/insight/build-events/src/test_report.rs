@@ -116,9 +116,9 @@ impl Parser {
         match event {
             Event::Start(element) => self.start(&element),
             Event::End(element) => self.end(element.local_name().as_ref()),
-            Event::Text(text) => self.text(&String::from_utf8_lossy(&text)),
-            Event::CData(text) => self.text(&String::from_utf8_lossy(&text)),
-            Event::GeneralRef(name) => self.text(&unescaped(&[b"&", &*name, b";"].concat())),
+            Event::Text(text) => self.text(&text),
+            Event::CData(text) => self.text(&text),
+            Event::GeneralRef(name) => self.text(&unescaped(&["&", &*name, ";"].concat())),
             _ => {}
         }
     }
@@ -127,12 +127,12 @@ impl Parser {
         self.depth += 1;
         let suite = self.suites.last().map_or("", String::as_str);
         match element.local_name().as_ref() {
-            b"testsuite" => {
+            "testsuite" => {
                 let name = attribute(element, "name");
                 self.suites.push(name[..name.floor_char_boundary(MAX_SUITE_BYTES)].to_owned());
             }
-            b"testcase" => self.case = Some((case(element, suite), self.depth)),
-            b"failure" | b"error" => {
+            "testcase" => self.case = Some((case(element, suite), self.depth)),
+            "failure" | "error" => {
                 self.case.get_or_insert_with(|| {
                     let name = SUITE_ERROR.to_owned();
                     (TestCase { suite: suite.to_owned(), name, ..TestCase::default() }, self.depth)
@@ -140,9 +140,9 @@ impl Parser {
                 self.result(element, CaseStatus::Failed);
             }
             // Maven Surefire and Gradle write these for a case that passed in the end.
-            b"flakyFailure" | b"flakyError" => self.result(element, CaseStatus::Flaky),
-            b"skipped" => self.result(element, CaseStatus::Skipped),
-            b"system-out" | b"system-err" => self.details_depth = None,
+            "flakyFailure" | "flakyError" => self.result(element, CaseStatus::Flaky),
+            "skipped" => self.result(element, CaseStatus::Skipped),
+            "system-out" | "system-err" => self.details_depth = None,
             _ => {}
         }
     }
@@ -161,11 +161,11 @@ impl Parser {
         self.details_depth = Some(self.depth);
     }
 
-    fn end(&mut self, name: &[u8]) {
+    fn end(&mut self, name: &str) {
         let depth = self.depth;
         self.depth = depth.saturating_sub(1);
         self.details_depth.take_if(|opened| *opened == depth);
-        if name == b"testsuite" {
+        if name == "testsuite" {
             self.suites.pop();
         }
         let Some((mut case, _)) = self.case.take_if(|(_, opened)| *opened == depth) else { return };
@@ -243,9 +243,9 @@ fn attribute(element: &BytesStart<'_>, name: &str) -> String {
 }
 
 /// Expands each reference by itself, so that an invalid one stays as text and spoils no other.
-fn unescaped(raw: &[u8]) -> String {
+fn unescaped(raw: &str) -> String {
     let mut text = String::with_capacity(raw.len());
-    for piece in String::from_utf8_lossy(raw).split_inclusive(';') {
+    for piece in raw.split_inclusive(';') {
         let (plain, reference) = piece.split_at(piece.rfind('&').unwrap_or(0));
         text.push_str(plain);
         text.push_str(unescape(reference).as_deref().unwrap_or(reference));
@@ -330,7 +330,7 @@ mod tests {
             ["1,024.5", "1.024,5", "0,25", "3", "1e-3", ""].map(seconds),
             [1024.5, 1024.5, 0.25, 3.0, 0.001, 0.0]
         );
-        assert_eq!(unescaped(b"&quot;a & b&#0;&quot;"), "\"a & b&#0;\"");
+        assert_eq!(unescaped("&quot;a & b&#0;&quot;"), "\"a & b&#0;\"");
         let latin = b"<?xml version='1.0' encoding='ISO-8859-1'?><testcase name='gr\xf6\xdfe'/>";
         let utf16 = "\u{feff}<testcase name='größe'/>".encode_utf16().flat_map(u16::to_le_bytes);
         for xml in [latin.to_vec(), utf16.collect()] {

@@ -55,7 +55,7 @@ impl RowSummary for IndexSummary {
     /// Builds are JSON, so that a new column does not change the version.
     fn encode(self) -> Result<Vec<u8>, Error> {
         let rows = serde_json::to_string(&self.builds).map_err(Error::damaged)?;
-        postcard::to_stdvec(&(self.rollup, rows, self.row_bytes)).map_err(Error::damaged)
+        postcard::to_vec(&(self.rollup, rows, self.row_bytes)).map_err(Error::damaged)
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Error> {

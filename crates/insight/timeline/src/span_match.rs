@@ -96,7 +96,7 @@ fn match_word(word: &str, action: &Action) -> Option<NameMatch> {
         return (label(word) == label(&action.target)).then_some(NameMatch::Exact);
     }
     if !word.contains(['/', '.']) && action.target.rsplit(':').next() == Some(word) {
-        return Some(NameMatch::TargetName).filter(|_| !word.is_empty());
+        return (!word.is_empty()).then_some(NameMatch::TargetName);
     }
     if is_same_file(word, &action.source) || is_same_file(word, &action.output) {
         return Some(NameMatch::Exact);

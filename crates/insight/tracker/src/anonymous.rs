@@ -57,7 +57,7 @@ impl Default for AnonymousInvocations {
 /// The host of a request of recc whose invocation id names only a process.
 pub(crate) fn host_of_recc(metadata: &RequestMetadata) -> Option<&str> {
     let is_recc = metadata.tool.split(' ').next() == Some(RECC);
-    let (host, pid) = Some(&metadata.invocation).filter(|_| is_recc)?.rsplit_once(':')?;
+    let (host, pid) = is_recc.then_some(&metadata.invocation)?.rsplit_once(':')?;
     pid.parse::<u32>().is_ok().then_some(host)
 }
 
@@ -119,7 +119,7 @@ impl AnonymousInvocations {
         // Please's requests.
         let connection =
             client.connection.as_ref().filter(|_| is_please || metadata.tool.is_empty());
-        let build_id = Some(&*metadata.correlated_invocations).filter(|_| is_please);
+        let build_id = is_please.then_some(&*metadata.correlated_invocations);
         let tool = if connection.is_some() { PLEASE } else { &metadata.tool };
         let key = hash((instance, client.address, tool));
         let new_id = RandomState::new().hash_one(now);

@@ -81,7 +81,7 @@ impl ActionHistory {
     pub(crate) fn new(memory_bytes: usize) -> Self {
         let entries = memory_bytes / ENTRY_BYTES;
         Self {
-            results: Cache::with_weighter(entries / 4, memory_bytes as u64 / 2, ResultWeight),
+            results: Cache::with_weighter(memory_bytes as u64 / 2, ResultWeight),
             latest: Cache::new(entries * 3 / 8),
             failed_lookups: Cache::new(entries / 8),
             incomplete: Cache::new(entries / 8),

@@ -371,7 +371,7 @@ mod tests {
         async fn put(&self, _: Digest, _: Source) -> Result<(), Error> {
             let broken = || Error::unavailable("putting", io::Error::other("it is broken"));
             let left =
-                self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+                self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
             left.map(drop).map_err(|_| broken())
         }
 

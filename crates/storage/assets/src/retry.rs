@@ -41,7 +41,7 @@ impl fmt::Debug for Rejection {
 
 /// A failed attempt, and whether to retry it.
 pub(crate) struct AttemptError {
-    pub(crate) failure: UriFetchError,
+    pub(crate) failure: Box<UriFetchError>,
     retry: Retry,
     /// The response, if its status caused the failure.
     pub(crate) rejection: Option<Box<Rejection>>,
@@ -59,7 +59,11 @@ enum Retry {
 impl AttemptError {
     /// A permanent failure, which is not retried.
     pub(crate) fn permanent(failed: FetchStatus, what: impl Into<String>) -> Self {
-        Self { failure: UriFetchError::new(failed, what), retry: Retry::Never, rejection: None }
+        Self {
+            failure: UriFetchError::new(failed, what).into(),
+            retry: Retry::Never,
+            rejection: None,
+        }
     }
 
     /// A transient failure, which may be retried.
@@ -70,7 +74,7 @@ impl AttemptError {
     /// Prefixes the message of an `Upstream` failure with context.
     #[must_use]
     pub(crate) fn with_context(mut self, context: &str) -> Self {
-        if let UriFetchError::Upstream { what, .. } = &mut self.failure {
+        if let UriFetchError::Upstream { what, .. } = &mut *self.failure {
             *what = format!("{context}: {what}");
         }
         self
@@ -92,13 +96,13 @@ impl AttemptError {
 
 impl From<AttemptError> for UriFetchError {
     fn from(error: AttemptError) -> Self {
-        error.failure
+        *error.failure
     }
 }
 
 impl From<Error> for AttemptError {
     fn from(error: Error) -> Self {
-        Self { failure: UriFetchError::Storage(error), retry: Retry::Never, rejection: None }
+        Self { failure: UriFetchError::Storage(error).into(), retry: Retry::Never, rejection: None }
     }
 }
 

@@ -172,7 +172,7 @@ impl TransferError {
     fn new(error: AttemptError, limit_bytes: u64) -> Self {
         let is_transient = error.is_transient();
         let retry_after = error.retry_after();
-        match (error.failure, error.rejection) {
+        match (*error.failure, error.rejection) {
             (UriFetchError::Storage(error), _) => Self::Storage(error),
             (failure, _) if is_transient => Self::Unavailable(failure.to_string(), retry_after),
             (_, Some(rejection)) => Self::Rejected(rejection),

@@ -99,7 +99,7 @@ mod tests {
             any_object(&blob, &bytes);
             bytes.splice(0..0, head(Encoding::Zstd));
             any_object(&blob, &bytes);
-            for letter in [b'i', b'z'] {
+            for letter in *b"iz" {
                 let index = [&[1, 0, 0, 0, 20, letter, 0, 0], &bytes[..]].concat();
                 any_index(size, &index, &blob, piece_len);
             }

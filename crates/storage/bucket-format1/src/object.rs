@@ -196,11 +196,12 @@ impl ObjectIndex {
         }
         let (hashes, _) = hashes.as_chunks::<16>();
         let (ends, _) = ends.as_chunks::<8>();
-        let segments: Vec<Segment> = ends
-            .chunks_exact(2)
-            .map(|pair| Segment {
-                encoded_end: u64::from_le_bytes(pair[0]),
-                decoded_end: u64::from_le_bytes(pair[1]),
+        let (pairs, _) = ends.as_chunks();
+        let segments: Vec<Segment> = pairs
+            .iter()
+            .map(|&[encoded, decoded]| Segment {
+                encoded_end: u64::from_le_bytes(encoded),
+                decoded_end: u64::from_le_bytes(decoded),
             })
             .collect();
         let rises = segments.windows(2).all(|pair| {

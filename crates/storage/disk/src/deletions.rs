@@ -114,7 +114,7 @@ impl DeletionDetector {
     /// Returns the watch descriptor; `None` if the budget is used up or the watch fails.
     fn watch_within_budget(&self, folder: &Path, may_move: bool) -> Option<i32> {
         self.spare_watches
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1))
             .ok()?;
         let watch = self.watcher.watch_folder(folder, may_move);
         self.spare_watches.fetch_add(watch.is_none().into(), Ordering::Relaxed);

@@ -13,9 +13,8 @@ use tokio::time::Instant;
 
 use crate::{Image, ImageRequest, PullError};
 
-/// The cache's memory limit, and its estimated number of entries.
+/// The cache's memory limit.
 const CAPACITY_BYTES: u64 = 8 << 20;
-const EXPECTED_ENTRIES: usize = 4096;
 
 /// An estimate of an entry's size without its lists and credentials.
 const ENTRY_BYTES: usize = 1 << 10;
@@ -45,7 +44,7 @@ impl RecentImages {
     /// Creates an empty cache that keeps a registry's refusal or outage for
     /// `failure_remembered_for`.
     pub fn new(failure_remembered_for: Duration) -> Self {
-        let cache = Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, ResolutionWeighter);
+        let cache = Cache::with_weighter(CAPACITY_BYTES, ResolutionWeighter);
         let cache = Arc::new(Mutex::new(cache));
         Self { cache, lookups: SingleFlight::default(), failure_remembered_for }
     }

@@ -69,7 +69,7 @@ impl Settings {
         for api in mirrors.chain(allowed) {
             // A registry on a port of its own often has its token server at the host's HTTPS port,
             // so permit that port too.
-            let token_port = Some(443).filter(|_| !is_loopback(api));
+            let token_port = (!is_loopback(api)).then_some(443);
             let host = api.host_str().unwrap_or_default();
             let ports = api.port_or_known_default().into_iter().chain(token_port);
             servers.extend(ports.flat_map(|port| format!("{host}:{port}").parse::<HostPattern>()));

@@ -48,7 +48,7 @@ impl Splitter {
     pub(super) fn new(budget: Budget) -> Self {
         Self {
             budget,
-            lists: Mutex::new(Cache::with_weighter(1024, CHUNK_LIST_CACHE_BYTES, ChunkListWeight)),
+            lists: Mutex::new(Cache::with_weighter(CHUNK_LIST_CACHE_BYTES, ChunkListWeight)),
         }
     }
 

@@ -95,8 +95,7 @@ fn accepts_pem_as_people_save_it() {
         for chain in [leaf.cert_pem() + &authority.pem(), authority.pem() + &leaf.cert_pem()] {
             fs::write(&files.cert, save(chain)).unwrap();
             fs::write(&files.key, save(leaf.key_pem())).unwrap();
-            let certified =
-                files.certified(&files.read().unwrap(), now(), &ring::default_provider());
+            let certified = files.certified(&files.read().unwrap(), now(), &bbb_crypto::provider());
             assert_eq!(certified.unwrap().cert, expected);
         }
     }

@@ -6,7 +6,7 @@
 use bbb_html::{KeyValues, Tone, banner, format, section_with, status};
 use bbb_rows::{DiscardedRunRow, RunState, Timestamp};
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::output::OutputTail;
@@ -67,7 +67,7 @@ impl DiscardedExecutions {
         })
     }
 
-    pub(super) fn draw(&self, viewed: &ViewedAction) -> Markup {
+    pub(super) fn draw(&self, viewed: &ViewedAction) -> Html {
         html! {
             @for execution in &self.items { (execution.draw()) }
             @if let Some(next) = self.next {
@@ -78,7 +78,7 @@ impl DiscardedExecutions {
 }
 
 impl DiscardedExecution {
-    fn draw(&self) -> Markup {
+    fn draw(&self) -> Html {
         let row = &self.run.0;
         let (tone, state) = match row.state {
             RunState::Failed => (Tone::Bad, "Failed"),
@@ -110,7 +110,7 @@ impl DiscardedExecution {
 }
 
 /// A banner for the Overview tab, if the selected build had discarded executions of the action.
-pub(super) async fn notice(request: &PageRequest, viewed: &ViewedAction) -> Result<Markup> {
+pub(super) async fn notice(request: &PageRequest, viewed: &ViewedAction) -> Result<Html> {
     let Some(selected) = viewed.row.as_ref().filter(|row| row.outcome.ran()) else {
         return Ok(html! {});
     };

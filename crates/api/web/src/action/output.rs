@@ -9,7 +9,7 @@ use bbb_html::{Url, ansi, format, section_with};
 use bbb_logs::Logs;
 use bbb_reapi::Resource;
 use futures::StreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -124,7 +124,7 @@ impl OutputTail {
     }
 
     /// A section, or nothing if there is no output.
-    pub(super) fn draw(&self, title: &str) -> Markup {
+    pub(super) fn draw(&self, title: &str) -> Html {
         let aside = html! {
             div.row {
                 @if self.size_bytes > TAIL_BYTES as u64 { span { "The end of " (format::bytes(self.size_bytes)) } }
@@ -139,7 +139,7 @@ impl OutputTail {
     }
 
     /// The output without a heading.
-    pub(super) fn text(&self) -> Markup {
+    pub(super) fn text(&self) -> Html {
         html! {
             @if self.tail.is_empty() {
                 p.muted { "It is no longer in the cache." }

@@ -11,7 +11,7 @@ use bbb_html::{
 };
 use bbb_rows::{ActionRow, ConflictRow, Outcome, QueueCause};
 use bbb_tracker::{LiveAction, worker_text};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::output::OutputTail;
@@ -143,7 +143,7 @@ async fn read_stdout_and_stderr(
     )
 }
 
-fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offset: usize) -> Page {
+fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Html, offset: usize) -> Page {
     viewed.page("").live(viewed.is_pending()).body(html! {
         @if let Some(cause) = &view.failure { div.stack {
             (banner(Tone::Bad, cause, ""))
@@ -182,7 +182,7 @@ fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Markup, offs
     })
 }
 
-fn progress(action: &LiveAction) -> Markup {
+fn progress(action: &LiveAction) -> Html {
     let figures = Figures::new()
         .figure("Time so far", live::age(action), "")
         .figure("Worker", first_non_empty([&action.worker, format::NONE]), "")
@@ -194,7 +194,7 @@ fn progress(action: &LiveAction) -> Markup {
     }
 }
 
-fn resource_figures(row: &ActionRow) -> Markup {
+fn resource_figures(row: &ActionRow) -> Html {
     let known = |value, show: fn(u64) -> String| {
         if value > 0 { show(value) } else { format::NONE.to_owned() }
     };
@@ -224,7 +224,7 @@ fn resource_figures(row: &ActionRow) -> Markup {
     }
 }
 
-fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Markup {
+fn outputs(viewed: &ViewedAction, entries: &[TreeEntry], offset: usize) -> Html {
     let mut table = Table::new("Outputs", [Column::prose("Path"), Column::number("Size")]);
     let action = digest_text(&viewed.address.digest);
     let end = entries.len().min(offset + OUTPUTS_PER_PAGE);
@@ -279,7 +279,7 @@ fn details(viewed: &ViewedAction, made_with: &ResultProvenance) -> KeyValues {
         .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })
 }
 
-fn variables(variables: &[Variable]) -> Markup {
+fn variables(variables: &[Variable]) -> Html {
     html! { @for Variable { name, value } in variables { code.line { span.muted { (name) "=" } (value) } } }
 }
 

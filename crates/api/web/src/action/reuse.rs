@@ -6,13 +6,13 @@
 
 use bbb_html::{Tone, banner};
 use bbb_rows::{ActionRow, NotReused, Reuse};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::listings::with_code;
 use crate::urls;
 
 /// Empty without `--reuse`.
-pub(super) fn notice(row: &ActionRow) -> Markup {
+pub(super) fn notice(row: &ActionRow) -> Html {
     let (tone, title) = match row.reuse {
         Reuse::Unknown if row.not_reused == NotReused::Unknown => return html! {},
         Reuse::Unknown => {

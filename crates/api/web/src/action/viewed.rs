@@ -100,7 +100,7 @@ impl ViewedAction {
     }
 
     /// Who asked for the action, and for a hit, who made the result.
-    fn requester_and_writer(&self) -> maud::Markup {
+    fn requester_and_writer(&self) -> maud::Html {
         let Some(row) = &self.row else { return html! {} };
         let named = |identity: &str, scope: &str| html! { (identity) @if !scope.is_empty() { " in the scope " (scope) } };
         html! {

@@ -7,7 +7,7 @@ use bbb_html::{Column, Figures, Filters, Nav, Table, Tone, Url, section_with};
 use bbb_trends::slowdown::{ChangeShape, TimeChange};
 use bbb_trends::times::{self, Report, Times};
 use bbb_trends::{BuildSelection, Day, Dimension};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cells::{self, hours};
 use super::links::{self, number_link, secondary_number_link};
@@ -132,7 +132,7 @@ fn figures(total: &Times, builds: &Url, request: &PageRequest) -> Figures {
         )
 }
 
-fn charts(request: &PageRequest, report: &Report, builds: &Url) -> Markup {
+fn charts(request: &PageRequest, report: &Report, builds: &Url) -> Html {
     let Report { period, series, .. } = report;
     let series = layout::skip_empty_start(series, |point| point.times.builds > 0);
     let daily = period.step_days == 1;
@@ -186,7 +186,7 @@ fn groups(
     report: &Report,
     GroupingChoice { key, heading, by }: GroupingChoice<Dimension>,
     builds: &Url,
-) -> Markup {
+) -> Html {
     let title = if by == Dimension::Role {
         heading.to_owned()
     } else {

@@ -7,7 +7,7 @@ use bbb_html::{Column, Figures, Nav, Table, Tone, empty, meter, section, section
 use bbb_row_index::rollup::Conflict;
 use bbb_trends::Resources;
 use bbb_trends::cache::{self, Evictions, Lookups, Report};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cells::{self, hours};
 use super::layout::{self, remark};
@@ -24,7 +24,7 @@ const MAIN_CAUSES: usize = 2;
 #[derive(Clone, Copy)]
 pub(super) struct Tab {
     headlines: fn(&Report) -> Vec<Headline>,
-    draw: fn(&PageRequest, &Report) -> Markup,
+    draw: fn(&PageRequest, &Report) -> Html,
 }
 
 /// The tabs, each with its path.
@@ -87,7 +87,7 @@ fn cost_of_evictions(report: &Report) -> Vec<Headline> {
     vec![Headline::new("evictions", tone, Sentence::new(text))]
 }
 
-fn overview(request: &PageRequest, report: &Report) -> Markup {
+fn overview(request: &PageRequest, report: &Report) -> Html {
     let Report { total, series, .. } = report;
     let series = layout::skip_empty_start(series, |point| point.hits + point.misses > 0);
     let lookups = total.hits + total.misses;
@@ -142,7 +142,7 @@ fn overview(request: &PageRequest, report: &Report) -> Markup {
     }
 }
 
-fn targets(request: &PageRequest, report: &Report) -> Markup {
+fn targets(request: &PageRequest, report: &Report) -> Html {
     if report.targets.is_empty() && parameters::filter(request).is_empty() {
         return layout::nothing_recorded(request, "targets");
     }
@@ -150,7 +150,7 @@ fn targets(request: &PageRequest, report: &Report) -> Markup {
     html! { (parameters::label_filter(request)) (section("Targets whose misses took longest", table)) }
 }
 
-fn determinism(_: &PageRequest, report: &Report) -> Markup {
+fn determinism(_: &PageRequest, report: &Report) -> Html {
     if report.nondeterministic.is_empty() {
         let how = html! {
             p { "Outputs are compared whenever a cached action runs again. To check all actions:" }
@@ -177,7 +177,7 @@ fn determinism(_: &PageRequest, report: &Report) -> Markup {
     section_with(title, "Each makes the actions that depend on it miss", table)
 }
 
-fn evictions(request: &PageRequest, report: &Report) -> Markup {
+fn evictions(request: &PageRequest, report: &Report) -> Html {
     let rerun = &report.rerun_after_eviction;
     if request.is_restricted() {
         let figures = Figures::new()
@@ -237,7 +237,7 @@ fn evictions(request: &PageRequest, report: &Report) -> Markup {
     }
 }
 
-fn ranking(heading: &str, rows: &[Lookups], name: fn(&str) -> Markup) -> Table {
+fn ranking(heading: &str, rows: &[Lookups], name: fn(&str) -> Html) -> Table {
     let columns = [
         Column::main(heading),
         Column::text("Main causes of misses"),
@@ -259,7 +259,7 @@ fn ranking(heading: &str, rows: &[Lookups], name: fn(&str) -> Markup) -> Table {
     table
 }
 
-fn differing_files(conflict: &Conflict) -> Markup {
+fn differing_files(conflict: &Conflict) -> Html {
     let left_out = conflict.differing.saturating_sub(conflict.files.len() as u64);
     html! {
         @for [path, first, second] in &conflict.files {

@@ -9,7 +9,7 @@ use bbb_row_index::rollup::HOUR_US;
 use bbb_rows::CALL_TOOL;
 use bbb_trends::Period;
 use bbb_trends::capacity::{self, AcceptableWait, Load, Pool, PoolCalls, Report};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cells::{self, pool_name};
 use super::links::{self, secondary_number_link};
@@ -119,7 +119,7 @@ fn builds_at(hour_of_day: u64, period: Period) -> Url {
     ))
 }
 
-pub(super) fn pools(pools: &[Pool], wait: AcceptableWait, url: &Url) -> Markup {
+pub(super) fn pools(pools: &[Pool], wait: AcceptableWait, url: &Url) -> Html {
     let mut columns = vec![Column::main("Pool")];
     columns
         .extend(["Actions", "Median wait", "95th percentile", "Slots in use"].map(Column::number));
@@ -147,7 +147,7 @@ pub(super) fn pools(pools: &[Pool], wait: AcceptableWait, url: &Url) -> Markup {
     )
 }
 
-fn calls(report: &Report) -> Markup {
+fn calls(report: &Report) -> Html {
     let mut columns = vec![Column::main("Pool")];
     columns.extend(["Calls", "Median wait", "95th percentile", "Run time"].map(Column::number));
     let mut table = Table::new("Calls of run", columns);
@@ -166,7 +166,7 @@ fn calls(report: &Report) -> Markup {
     } }
 }
 
-fn charts(report: &Report, aside: &str) -> Markup {
+fn charts(report: &Report, aside: &str) -> Html {
     let values = |of: fn(&Load) -> u64| {
         report.hours_of_day.iter().map(move |load| (load.actions > 0).then(|| of(load) as f64))
     };
@@ -190,7 +190,7 @@ fn charts(report: &Report, aside: &str) -> Markup {
     html! { div.columns { (section_with(titles[0], aside, waits)) (section_with(titles[1], aside, slots)) } }
 }
 
-fn grid(report: &Report) -> Markup {
+fn grid(report: &Report) -> Html {
     let AcceptableWait(wait_us) = report.wait_us;
     let limits = [
         (Shade::Faint, wait_us / BAD_WAIT_FACTOR),

@@ -4,7 +4,7 @@ use bbb_html::chart::Unit;
 use bbb_html::{Table, Url, format};
 use bbb_trends::Prices;
 use bbb_trends::cost::Spending;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use crate::urls;
 
@@ -33,16 +33,16 @@ pub(super) fn clipped(name: &str) -> String {
 }
 
 /// A name from a client, which may be empty, as a link if there is a `url`.
-pub(super) fn named(name: &str, url: Option<Url>) -> Markup {
+pub(super) fn named(name: &str, url: Option<Url>) -> Html {
     match url {
         _ if name.is_empty() => html! { span.muted { "Not reported" } },
         Some(url) => html! { a href=(url) { (clipped(name)) } },
-        None => clipped(name).render(),
+        None => clipped(name).to_html(),
     }
 }
 
 /// A link to a target. An output path, which stands in for a missing label, has no page.
-pub(super) fn target(label: &str) -> Markup {
+pub(super) fn target(label: &str) -> Html {
     named(label, label.contains(':').then(|| urls::target(label)))
 }
 
@@ -51,7 +51,7 @@ pub(super) fn pool_name(pool: &str) -> &str {
 }
 
 /// Adds a row whose first cell is `name`.
-pub(super) fn add_row(table: &mut Table, name: Markup, others: impl IntoIterator<Item = Markup>) {
+pub(super) fn add_row(table: &mut Table, name: Html, others: impl IntoIterator<Item = Html>) {
     let cells: Vec<_> = std::iter::once(name).chain(others).collect();
-    table.row(&cells.iter().map(|cell| cell as &dyn Render).collect::<Vec<_>>());
+    table.row(&cells.iter().map(|cell| cell as &dyn ToHtml).collect::<Vec<_>>());
 }

@@ -12,7 +12,7 @@ use bbb_rows::CALL_TOOL;
 use bbb_trends::cost::{self, Grouping, Report, Spending};
 use bbb_trends::savings::{self, Saving, SavingSubject};
 use bbb_trends::{Day, Prices, Resources};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cells::{self, amount, hours};
 use super::layout::{self, remark};
@@ -267,7 +267,7 @@ fn figures(request: &PageRequest, report: &Report) -> Figures {
     figures.figure("Idle slots", idle, "not part of the usage")
 }
 
-fn chart(report: &Report) -> Markup {
+fn chart(report: &Report) -> Html {
     let Report { period, series, prices, .. } = report;
     let series =
         layout::skip_empty_start(series, |point| point.spending.used != Resources::default());
@@ -312,7 +312,7 @@ fn groups(
     request: &PageRequest,
     report: &Report,
     GroupingChoice { key, heading, by }: GroupingChoice<Grouping>,
-) -> Markup {
+) -> Html {
     let title = format!("By {}", heading.to_lowercase());
     let priced = report.prices.is_some();
     let mut columns = vec![Column::main(heading)];

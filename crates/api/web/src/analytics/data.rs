@@ -5,7 +5,7 @@ use bbb_html::format::{bytes, count, plural};
 use bbb_html::{Column, Nav, Page, Table, Tabs, Tone, Url, banner, command, section, section_with};
 use bbb_row_index::{SqlResult, is_by_instance};
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::layout::{self, remark};
@@ -136,7 +136,7 @@ fn page(request: &PageRequest) -> Page {
     layout::tabbed(request, Nav::Data).meta("The rows behind all pages")
 }
 
-fn form(sql: &str) -> Markup {
+fn form(sql: &str) -> Html {
     html! {
         form.stack action="/data" {
             label {
@@ -154,7 +154,7 @@ fn form(sql: &str) -> Markup {
     }
 }
 
-fn result(answer: &SqlResult) -> Markup {
+fn result(answer: &SqlResult) -> Html {
     let rows = html! { @if answer.truncated { "Only the first " } (plural(answer.rows.len() as u64, "row")) };
     let body = html! {
         @for note in &answer.notes { (banner(Tone::Info, "", note)) }
@@ -163,7 +163,7 @@ fn result(answer: &SqlResult) -> Markup {
     section_with("Result", rows, body)
 }
 
-fn columns(view: &TableView) -> Markup {
+fn columns(view: &TableView) -> Html {
     let mut table = Table::new(
         view.name,
         [Column::text("Column"), Column::text("Type"), Column::prose("Meaning")],

@@ -13,7 +13,7 @@ use bbb_store::ReadOptions;
 use bbb_trends::flaky::{self, FlakyBuild, FlakyTest, FlakyTestDetail, LoggedTestRun, Report};
 use bytes::Bytes;
 use futures::TryStreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::cells::{self, hours};
@@ -166,7 +166,7 @@ fn builds_table(builds: &[FlakyBuild]) -> Table {
     table
 }
 
-fn log_section(title: &str, label: &str, run: &LoggedTestRun, text: Option<&str>) -> Markup {
+fn log_section(title: &str, label: &str, run: &LoggedTestRun, text: Option<&str>) -> Html {
     let test = TestRun::ended(label, &run.invocation, Timestamp(run.ts));
     let body = html! {
         ul.meta {

@@ -4,7 +4,7 @@
 use bbb_html::chart::{self, Chart, Unit};
 use bbb_html::{Nav, Page, Tabs, Url, empty};
 use bbb_trends::{Day, Period, capacity};
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::parameters::same_period;
 use crate::request::PageRequest;
@@ -88,7 +88,7 @@ pub(super) fn over_time<'a>(
 }
 
 /// Says that `things` are absent, and which flags make Bazel report them.
-pub(super) fn nothing_recorded(request: &PageRequest, things: &str) -> Markup {
+pub(super) fn nothing_recorded(request: &PageRequest, things: &str) -> Html {
     let next_step = html! {
         p { "Choose another period. If you use Bazel, add these lines to " code { ".bazelrc" } " and build." }
         (bbb_html::command(&crate::connect::bazelrc(request)))
@@ -96,10 +96,10 @@ pub(super) fn nothing_recorded(request: &PageRequest, things: &str) -> Markup {
     empty(&format!("No {things} in this period"), next_step)
 }
 
-pub(super) fn no_match(things: &str) -> Markup {
+pub(super) fn no_match(things: &str) -> Html {
     empty(&format!("No {things} match"), "Clear the filter, or choose a longer period.")
 }
 
-pub(super) fn remark(text: impl Render) -> Markup {
+pub(super) fn remark(text: impl ToHtml) -> Html {
     html! { p.muted { (text) } }
 }

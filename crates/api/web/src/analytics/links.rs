@@ -3,7 +3,7 @@
 
 use bbb_html::Url;
 use bbb_trends::{Day, Period};
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use crate::urls;
 
@@ -17,13 +17,13 @@ pub(super) fn builds_of(period: Period) -> Url {
 }
 
 /// A number as a link to the data that it was computed from.
-pub(super) fn number_link(url: &Url, number: impl Render) -> Markup {
+pub(super) fn number_link(url: &Url, number: impl ToHtml) -> Html {
     html! { a.quiet href=(url) { (number) } }
 }
 
 /// Like [`number_link`], for further numbers of a row that lead to the same page. The Tab key skips
 /// them.
-pub(super) fn secondary_number_link(url: &Url, number: impl Render) -> Markup {
+pub(super) fn secondary_number_link(url: &Url, number: impl ToHtml) -> Html {
     html! { a.quiet href=(url) tabindex="-1" { (number) } }
 }
 
@@ -31,11 +31,11 @@ pub(super) fn secondary_number_link(url: &Url, number: impl Render) -> Markup {
 pub(super) fn number_links(
     url: Option<&Url>,
     numbers: impl IntoIterator<Item = String>,
-) -> impl Iterator<Item = Markup> {
+) -> impl Iterator<Item = Html> {
     numbers.into_iter().enumerate().map(move |(column, number)| match url {
         Some(url) if column == 0 => number_link(url, number),
         Some(url) => secondary_number_link(url, number),
-        None => number.render(),
+        None => number.to_html(),
     })
 }
 

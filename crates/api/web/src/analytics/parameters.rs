@@ -3,7 +3,7 @@
 
 use bbb_html::{Filters, Tabs, Url};
 use bbb_trends::{Day, Period};
-use maud::Markup;
+use maud::Html;
 
 use crate::error::{Error, Result};
 use crate::request::PageRequest;
@@ -59,7 +59,7 @@ pub(super) fn grouping_switch<T, const N: usize>(
     request: &PageRequest,
     choices: [GroupingChoice<T>; N],
     current: &str,
-) -> Markup {
+) -> Html {
     let add = |tabs: Tabs, GroupingChoice { key, heading, .. }| {
         tabs.tab(heading, &request.url.with("by", key), key == current)
     };

@@ -10,7 +10,7 @@ use bbb_html::{Column, Table};
 use bbb_row_index::SqlResult;
 use bbb_trends::Day;
 use chrono::{DateTime, SecondsFormat};
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use serde_json::Value;
 
 use super::csv::{self, CsvField};
@@ -44,7 +44,7 @@ pub(super) fn table(result: &SqlResult) -> Table {
     for row in &result.rows {
         let cells: Vec<_> =
             row.iter().zip(&meanings).map(|(value, meaning)| cell(value, *meaning)).collect();
-        table.row(&cells.iter().map(|cell| cell as &dyn Render).collect::<Vec<_>>());
+        table.row(&cells.iter().map(|cell| cell as &dyn ToHtml).collect::<Vec<_>>());
     }
     table
 }
@@ -96,9 +96,9 @@ fn meaning<'a>(name: &str, values: impl Iterator<Item = &'a Value> + Clone) -> C
     }
 }
 
-fn cell(value: &Value, meaning: ColumnMeaning) -> Markup {
+fn cell(value: &Value, meaning: ColumnMeaning) -> Html {
     let shown = match (value, meaning, value.as_f64()) {
-        (Value::Null, ..) => return NONE.render(),
+        (Value::Null, ..) => return NONE.to_html(),
         (Value::String(id), ColumnMeaning::Build, _) if !id.is_empty() => {
             return html! { a href=(urls::build(id)) { (id) } };
         }
@@ -109,7 +109,7 @@ fn cell(value: &Value, meaning: ColumnMeaning) -> Markup {
         (_, ColumnMeaning::Time, Some(us)) => return format::time(us as i64 / 1000),
         (_, ColumnMeaning::Day, Some(day)) => Day(day as i64).to_string(),
         (_, ColumnMeaning::Duration, Some(us)) if us >= 0.0 => format::micros(us as u64),
-        _ => return value.to_string().render(),
+        _ => return value.to_string().to_html(),
     };
     html! { span title=(value.to_string()) { (shown) } }
 }
@@ -162,7 +162,7 @@ mod tests {
             csv(&result),
             "\"ts\",\"wall_us\",\"'=x\"\r\n\"2024-10-09T12:00:00.000000Z\",1500,\"'-a\"\r\n"
         );
-        let html = table(&result).render().0;
+        let html = table(&result).to_html().into_string();
         assert!(html.contains("2024-10-09 12:00 UTC") && html.contains(">1 ms<"), "{html}");
     }
 }

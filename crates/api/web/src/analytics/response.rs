@@ -2,7 +2,7 @@
 //! JSON or as HTML.
 
 use bbb_html::Page;
-use maud::Markup;
+use maud::Html;
 use serde::Serialize;
 
 use super::cells::clipped;
@@ -23,7 +23,7 @@ pub(super) fn send<R: Serialize>(
     page: Page,
     headlines: &[Headline],
     report: &R,
-    body: impl FnOnce() -> Markup,
+    body: impl FnOnce() -> Html,
 ) -> PageResult {
     request.respond(&ReportView { headlines, report }, |_| {
         page.headlines(headline::draw(request, headlines)).body(body())

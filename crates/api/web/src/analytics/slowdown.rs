@@ -10,7 +10,7 @@ use bbb_html::{Column, Table, Tone, Url, section};
 use bbb_rows::MissReason;
 use bbb_trends::Day;
 use bbb_trends::slowdown::{Cause, CauseKind, ChangeShape, TimeChange, Unit};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cells::pool_name;
 use super::links::{self, number_link, secondary_number_link};
@@ -48,7 +48,7 @@ pub(super) fn headline(change: &TimeChange, last_day: Day, is_first: bool) -> He
 }
 
 /// The measurements on both sides of a change. `builds` is the list of the selected builds.
-pub(super) fn evidence(change: &TimeChange, builds: &Url) -> Markup {
+pub(super) fn evidence(change: &TimeChange, builds: &Url) -> Html {
     let title = match change.shape {
         ChangeShape::Step if is_on_one_day(change) => {
             format!("What changed around {}", change.day.short())

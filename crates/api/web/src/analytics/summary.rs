@@ -6,7 +6,7 @@ use bbb_html::{Figures, Nav, Tone, Url, command, section, section_with};
 use bbb_trends::Day;
 use bbb_trends::capacity::AcceptableWait;
 use bbb_trends::summary::{self, MetricChange, Report, Week, WeeklyMetric, Weeks};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::cells::{amount, clipped, hours};
@@ -125,7 +125,7 @@ fn tone(MetricChange { figure, rose }: MetricChange) -> Tone {
     }
 }
 
-fn body(request: &PageRequest, SummaryView { text, report }: &SummaryView) -> Markup {
+fn body(request: &PageRequest, SummaryView { text, report }: &SummaryView) -> Html {
     let period = report.weeks.week.period;
     let this_week = |path| Url::new(path).with("days", 7).with("to", period.to);
     let mut figures = Figures::new();

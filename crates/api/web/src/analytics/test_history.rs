@@ -5,7 +5,7 @@ use bbb_html::chart::{Cell, HeatMap, Shade};
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Figures, Nav, Table, Tone, Url, empty, meter, section_with};
 use bbb_trends::test_history::{self, MIN_RUNS, Report, Results, TestTimes};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::cells::{self, hours};
 use super::links::{self, number_link, secondary_number_link};
@@ -25,7 +25,7 @@ const LEGEND: [(Shade, &str); 4] = [
 #[derive(Clone, Copy)]
 pub(super) struct Tab {
     headline: fn(&Report) -> Option<Headline>,
-    draw: fn(&Report) -> Markup,
+    draw: fn(&Report) -> Html,
 }
 
 /// The tabs, each with its path.
@@ -121,7 +121,7 @@ fn history_url(label: &str, report: &Report) -> Url {
     links::target_until(label, report.period.to)
 }
 
-fn grid(report: &Report) -> Markup {
+fn grid(report: &Report) -> Html {
     let Results { passed, failed, cached } = report.total;
     let builds = links::builds_of(report.period).with("command", "test");
     let figures = Figures::new()
@@ -154,12 +154,12 @@ fn grid(report: &Report) -> Markup {
     html! { (figures) (section_with(title, shown, grid)) }
 }
 
-fn slowest(report: &Report) -> Markup {
+fn slowest(report: &Report) -> Html {
     let none = empty("No test ran", "All results came from a cache.");
     section_with("Slowest tests", "By mean time of a run", times(&report.slowest, report).or(none))
 }
 
-fn never_failed(report: &Report) -> Markup {
+fn never_failed(report: &Report) -> Html {
     let none = empty(
         "No such tests yet",
         format!("A test is listed after {MIN_RUNS} runs without a failure."),
@@ -168,7 +168,7 @@ fn never_failed(report: &Report) -> Markup {
     section_with("Tests that never failed", order, times(&report.never_failed, report).or(none))
 }
 
-fn near_timeout(report: &Report) -> Markup {
+fn near_timeout(report: &Report) -> Html {
     let title = "Tests near their timeout";
     let columns = [
         Column::main("Test"),

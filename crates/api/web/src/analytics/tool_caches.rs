@@ -6,7 +6,7 @@ use bbb_html::format::{self, count};
 use bbb_html::{Column, Nav, Table, Tabs, command, empty, section, section_with};
 use bbb_tool_caches::{Setup, TOOLS, Tool};
 use bbb_trends::Period;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -135,7 +135,7 @@ fn table(uses: &[ToolUse], by_identity: bool) -> Table {
     let mut table = Table::new(first, columns);
     for it in uses {
         let title = Tool::named(&it.tool).map_or(&*it.tool, |tool| tool.title);
-        let name: Markup = html! {
+        let name: Html = html! {
             @if by_identity { (clipped(&it.identity)) " " span.muted { (title) } } @else { (title) }
         };
         table.row(&[

@@ -9,7 +9,7 @@ use bbb_html::{Column, Filters, Table, Tone, format};
 use bbb_misses::Misses;
 use bbb_rows::{Cause, MissReason, Outcome, Timestamp};
 use bbb_timeline::Action;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::frame::{self, Tab};
@@ -290,7 +290,7 @@ pub(super) fn table(
     table
 }
 
-fn result_cell(request: &PageRequest, build: &Invocation, action: &Action) -> Markup {
+fn result_cell(request: &PageRequest, build: &Invocation, action: &Action) -> Html {
     html! {
         (labels::action(action).text)
         @if action.progress.is_none() { span.sub { (labels::why_cell(request, build.id(), action)) } }

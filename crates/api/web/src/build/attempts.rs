@@ -3,7 +3,7 @@
 
 use bbb_html::{Tone, Url, banner};
 use bbb_rows::{BuildStatus, InvocationAttemptId};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::labels;
@@ -36,7 +36,7 @@ pub(super) fn list(
 }
 
 /// Says why there are several attempts, and links to the others.
-pub(super) fn draw(attempts: &[InvocationAttempt]) -> Markup {
+pub(super) fn draw(attempts: &[InvocationAttempt]) -> Html {
     let Some(position) = attempts.iter().position(|attempt| attempt.current) else {
         return html! {};
     };

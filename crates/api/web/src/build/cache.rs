@@ -10,7 +10,7 @@ use bbb_html::{Column, Figures, Table, format, meter, section};
 use bbb_misses::{ComparedWith, MissGroup};
 use bbb_rows::{ActionRow, MissReason, Outcome, Reuse, TransferRow};
 use bbb_timeline::{Action, ActionSet};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::frame::{self, Tab};
@@ -183,7 +183,7 @@ fn draw(
     build: &Invocation,
     actions: &ActionSet,
     view: &CacheView<'_>,
-) -> Markup {
+) -> Html {
     let CacheView { action_cache, cas, local_cache, .. } = view;
     let with_outcome = |outcome| build.url("actions").with("outcome", outcome);
     // Neither link leads to an empty list, unless there are no actions.

@@ -4,7 +4,7 @@
 use bbb_html::{Column, Nav, Page, Table, Tone, format, section};
 use bbb_misses::{ComparedWith, MissGroup};
 use bbb_timeline::Action;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use serde::Serialize;
 
 use super::differences::{self, ActionPair, Difference};
@@ -152,14 +152,14 @@ fn draw(request: &PageRequest, view: &ComparisonView<'_>) -> Page {
         .headlines(headline::draw(request, &view.headlines))
         .body(html! { div.columns { (card("Before", before)) (card("After", after)) } })
         .body(html! { div.comparison {
-            (paged_section(request, "Newly failing", &view.newly_failing, |rows| change_table("Target", rows, StatusLabel::render)))
+            (paged_section(request, "Newly failing", &view.newly_failing, |rows| change_table("Target", rows, StatusLabel::to_html)))
             (figures(before, after))
-            (paged_section(request, if view.newly_failing.total > 0 { "Other results that differ" } else { "Results that differ" }, &view.other_results, |rows| change_table("Target", rows, StatusLabel::render)))
+            (paged_section(request, if view.newly_failing.total > 0 { "Other results that differ" } else { "Results that differ" }, &view.other_results, |rows| change_table("Target", rows, StatusLabel::to_html)))
             @if let Some(remark) = remark { (section("Settings", html! { p.muted { (remark) } })) }
             (paged_section(request, "Settings that differ", &view.settings, |rows| change_table("Setting", rows, |text| details::value(text))))
             (paged_section(request, "Cached before, not cached now", &view.lost_hits, misses))
             (paged_section(request, "Slower actions", &view.slower_actions, |pairs| slower_table(request, after.id(), pairs)))
-            (paged_section(request, "Slower tests", &view.slower_tests, |rows| change_table("Test", rows, |&ms| format::millis(ms).render())))
+            (paged_section(request, "Slower tests", &view.slower_tests, |rows| change_table("Test", rows, |&ms| format::millis(ms).to_html())))
             (paged_section(request, "Not cached in either build", &view.ran_again, misses))
             (paged_section(request, "Not requested before, not cached now", &view.added, |rows| cache::miss_table(request, after.id(), rows)))
         } })
@@ -167,7 +167,7 @@ fn draw(request: &PageRequest, view: &ComparisonView<'_>) -> Page {
         .live(before.live || after.live || why_ran::is_pending(&view.headlines))
 }
 
-fn card(role: &str, build: &Invocation) -> Markup {
+fn card(role: &str, build: &Invocation) -> Html {
     let summary = &build.summary;
     html! { div.card { div {
         span.sub { (role) " · " (format::short(build.id())) }
@@ -187,7 +187,7 @@ fn paged_section<T>(
     title: &str,
     rows: &Paged<T>,
     table: impl Fn(&[T]) -> Table,
-) -> Markup {
+) -> Html {
     rows.section(&request.url, title, &format::count(rows.total as u64), table)
 }
 
@@ -217,14 +217,14 @@ fn number_table(subject: &str) -> Table {
     )
 }
 
-fn difference(before: u64, after: u64, show: fn(u64) -> String) -> Markup {
+fn difference(before: u64, after: u64, show: fn(u64) -> String) -> Html {
     html! {
         @if after > before { "+" } @else if after < before { "−" }
         (or_dash(after.abs_diff(before), show))
     }
 }
 
-fn change_table<T>(subject: &str, changes: &[Difference<T>], show: fn(&T) -> Markup) -> Table {
+fn change_table<T>(subject: &str, changes: &[Difference<T>], show: fn(&T) -> Html) -> Table {
     let mut table = Table::new(
         subject,
         [Column::main(subject), Column::prose("Before"), Column::prose("After")],

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bbb_build_events::{BuildOption, Metrics, REDACTED};
 use bbb_html::{KeyValues, format, section, section_with};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::frame::{self, Tab};
@@ -55,11 +55,11 @@ fn settings(map: &BTreeMap<String, String>) -> Vec<Setting<'_>> {
 }
 
 /// The value of an option or variable. A redacted one is greyed out.
-pub(super) fn value(text: &str) -> Markup {
+pub(super) fn value(text: &str) -> Html {
     html! { code.muted[text.starts_with(REDACTED)] { (format::clip(text, MAX_VALUE_CHARS)) } }
 }
 
-fn draw(view: &DetailsView<'_>) -> Markup {
+fn draw(view: &DetailsView<'_>) -> Html {
     let options = |startup| {
         let chosen = view.options.iter().filter(|option| option.startup == startup);
         chosen

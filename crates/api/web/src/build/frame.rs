@@ -3,7 +3,7 @@
 
 use bbb_html::{Asset, Nav, Page, Tabs, Tone, asset, banner, empty, format, status};
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::attempts::{self, InvocationAttempt};
@@ -89,12 +89,7 @@ pub(super) fn unknown(id: &str) -> Error {
 }
 
 /// Explains an empty list of `things` that come from build events.
-pub(super) fn no_rows(
-    request: &PageRequest,
-    build: &Invocation,
-    things: &str,
-    hint: &str,
-) -> Markup {
+pub(super) fn no_rows(request: &PageRequest, build: &Invocation, things: &str, hint: &str) -> Html {
     let hint = match build.source {
         _ if is_filtered(request) => return no_match(things),
         BuildSource::Requests => "This needs build events, and the client sent none.",
@@ -108,7 +103,7 @@ pub(super) fn no_rows(
 }
 
 /// Explains an empty list of actions.
-pub(super) fn no_actions(request: &PageRequest, build: &Invocation) -> Markup {
+pub(super) fn no_actions(request: &PageRequest, build: &Invocation) -> Html {
     let is_set = |name| build.events.option(name).is_some_and(|value| !value.is_empty());
     let hint = if build.unrecorded_actions().is_some() {
         "Bazel reports remote actions, but no record of them has arrived here."
@@ -120,7 +115,7 @@ pub(super) fn no_actions(request: &PageRequest, build: &Invocation) -> Markup {
     no_rows(request, build, "actions", hint)
 }
 
-pub(super) fn no_match(things: &str) -> Markup {
+pub(super) fn no_match(things: &str) -> Html {
     empty(&format!("No matching {things}"), "Change or clear the filters.")
 }
 

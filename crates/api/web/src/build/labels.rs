@@ -5,7 +5,7 @@ use bbb_build_events::{TargetStatus, TestStatus};
 use bbb_html::{Tone, Url, format, status, status_icon};
 use bbb_rows::{BuildStatus, MissReason, Outcome};
 use bbb_timeline::{Action, BuildSummary, Progress};
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 use crate::headline::Sentence;
 use crate::listings::{build_status, miss_label};
@@ -27,7 +27,7 @@ impl StatusLabel {
         Self { tone, text }
     }
 
-    pub(super) fn icon(self) -> Markup {
+    pub(super) fn icon(self) -> Html {
         status_icon(self.tone, self.text)
     }
 
@@ -43,9 +43,9 @@ impl StatusLabel {
     }
 }
 
-impl Render for StatusLabel {
-    fn render(&self) -> Markup {
-        status(self.tone, self.text)
+impl ToHtml for StatusLabel {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(status(self.tone, self.text));
     }
 }
 
@@ -125,7 +125,7 @@ pub(super) fn why_url(build: &str, action: &Action) -> Url {
 }
 
 /// An action's state and name, above its kind and output.
-pub(super) fn action_cell(request: &PageRequest, build: &str, row: &Action) -> Markup {
+pub(super) fn action_cell(request: &PageRequest, build: &str, row: &Action) -> Html {
     html! {
         (action(row).icon())
         @if row.outcome == Outcome::Miss {
@@ -138,14 +138,14 @@ pub(super) fn action_cell(request: &PageRequest, build: &str, row: &Action) -> M
 }
 
 /// The reason for a miss, linked to the action's "Why not cached" tab.
-pub(super) fn why_cell(request: &PageRequest, build: &str, action: &Action) -> Markup {
+pub(super) fn why_cell(request: &PageRequest, build: &str, action: &Action) -> Html {
     html! {
         @if action.outcome.ran() { (request.link(&why_url(build, action), miss_label(action.miss_reason))) }
     }
 }
 
 /// A build's status and title as a link to `url`, above its user, branch and commit.
-pub(super) fn build_cell(summary: &BuildSummary, url: &Url) -> Markup {
+pub(super) fn build_cell(summary: &BuildSummary, url: &Url) -> Html {
     let origin = &summary.origin;
     html! {
         (self::summary(summary).icon())

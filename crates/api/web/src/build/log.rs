@@ -9,7 +9,7 @@ use axum::body::Body;
 use bbb_html::ansi::{self, Line, Screen};
 use bbb_html::{Filters, Url, format};
 use futures::TryStreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::attachment::{self, UnreadableFile};
@@ -168,7 +168,7 @@ fn show(
     })
 }
 
-fn toolbar(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
+fn toolbar(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Html {
     let noun = if search.is_active() { "matching line" } else { "line" };
     html! {
         div.toolbar {
@@ -191,7 +191,7 @@ fn toolbar(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
     }
 }
 
-fn draw_lines(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Markup {
+fn draw_lines(url: &Url, view: &LogView<'_>, search: &TextFilter) -> Html {
     // Links are relative, because repeating the path on every line would make up most of the page's
     // bytes.
     let base = unfiltered(url).to_string();

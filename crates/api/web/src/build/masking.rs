@@ -11,7 +11,7 @@ use bbb_html::ansi::Screen;
 use bbb_rows::Timestamp;
 use bbb_timeline::Action;
 use bbb_tracker::CALL_COMMAND;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::bazel_errors::{BazelError, BazelErrors};
 use super::invocation::Invocation;
@@ -28,7 +28,7 @@ const MAX_SEARCHED_TARGETS: usize = 4;
 const MAX_SEARCHED_ROWS: usize = 500;
 
 /// Stands on the pages that list or show a build's files.
-pub(super) fn limits_note() -> Markup {
+pub(super) fn limits_note() -> Html {
     html! { p.muted {
         "A file can still contain a secret. The value of a secret variable is masked only in text, "
         "and only if the cluster finds the action that had it."

@@ -7,7 +7,7 @@ use bbb_html::{Url, format, section};
 use bbb_row_index::BuildFilter;
 use bbb_rows::spelling::DEFAULT_BRANCHES;
 use bbb_rows::{BuildStatus, InvocationRow, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::invocation::Invocation;
@@ -68,7 +68,7 @@ impl NextSteps {
         }
     }
 
-    pub(super) fn draw(&self) -> Markup {
+    pub(super) fn draw(&self) -> Html {
         let compare = html! { @if let Some(green) = &self.last_green { div.row {
             a.button href=(green.url) { "Compare with the last green build" }
             span.muted {

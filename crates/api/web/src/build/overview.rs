@@ -8,7 +8,7 @@ use bbb_html::{Figures, KeyValues, Tone, Url, banner, format, section, section_w
 use bbb_rows::BuildStatus;
 use bbb_timeline::Action;
 use bbb_tracker::LiveAction;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::counts::{self, nonzero_counts};
@@ -121,7 +121,7 @@ impl BuildOverview {
     }
 }
 
-fn draw(request: &PageRequest, build: &Invocation, view: &BuildOverview) -> Markup {
+fn draw(request: &PageRequest, build: &Invocation, view: &BuildOverview) -> Html {
     // The log of a failed build ends with the errors that the failure cards already show, so it is
     // left out.
     let shows_log = view.failures.total == 0 || build.summary.status != BuildStatus::Failed;

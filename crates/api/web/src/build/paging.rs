@@ -2,7 +2,7 @@
 //! parameters `q`, `offset` and `limit` select a part.
 
 use bbb_html::{Table, Url, format, paging, section_with};
-use maud::{Markup, html};
+use maud::{Html, html};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Serialize;
 
@@ -81,14 +81,14 @@ impl<T> Paged<T> {
         title: &str,
         aside: &str,
         table: impl FnOnce(&[T]) -> Table,
-    ) -> Markup {
+    ) -> Html {
         html! { @if self.total > 0 {
             (section_with(title, aside, html! { (table(&self.items)) (self.links(url)) }))
         } }
     }
 
     /// The links to the previous and the next page, if there are any.
-    pub(super) fn links(&self, url: &Url) -> Markup {
+    pub(super) fn links(&self, url: &Url) -> Html {
         let PageWindow { parameter, offset, limit } = self.window;
         let start = offset.min(self.total);
         let end = start + self.items.len();
@@ -128,7 +128,7 @@ impl TextFilter {
     }
 
     /// `text` with the matches highlighted.
-    pub(super) fn highlight(&self, text: &str) -> Markup {
+    pub(super) fn highlight(&self, text: &str) -> Html {
         let mut end = 0;
         html! {
             @for found in self.0.iter().flat_map(|regex| regex.find_iter(text.as_bytes())) {

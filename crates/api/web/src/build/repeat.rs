@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use bbb_build_events::{Build, REDACTED, takes_arguments};
-use maud::{Markup, Render, html};
+use maud::{Output, ToHtml, html};
 use serde::Serialize;
 
 /// Options that identify one invocation. Repeating them would file the new build under the old id.
@@ -63,9 +63,9 @@ impl RepeatCommand {
     }
 }
 
-impl Render for RepeatCommand {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for RepeatCommand {
+    fn append_html_to(&self, output: &mut Output) {
+        output.push(html! {
             (bbb_html::command(&self.command))
             @if !self.redacted_options.is_empty() {
                 p.muted {
@@ -73,7 +73,7 @@ impl Render for RepeatCommand {
                     code { (self.redacted_options.join(" ")) }
                 }
             }
-        }
+        });
     }
 }
 

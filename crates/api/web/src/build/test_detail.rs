@@ -4,7 +4,7 @@
 use bbb_build_events::{Test, TestAttempt, TestCase, TestStatus};
 use bbb_html::{Column, Table, copy_button, empty, format, section_with, status_icon};
 use bbb_tracker::LiveAction;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::files::{self, ListedFile};
@@ -111,7 +111,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
 }
 
 /// Explains a test that has no attempt, and that the cluster does not have.
-fn no_result(build: &Invocation, test: &Test) -> Markup {
+fn no_result(build: &Invocation, test: &Test) -> Html {
     match test.status {
         TestStatus::Pending if build.is_running() => empty(
             "This test has no result yet",
@@ -142,7 +142,7 @@ fn heading(
     build: &Invocation,
     test: &Test,
     view: &TestDetailView<'_>,
-) -> Markup {
+) -> Html {
     html! { section {
         div.toolbar {
             div {
@@ -203,7 +203,7 @@ fn draw_attempt(
     test: &Test,
     attempt: &TestAttempt,
     view: &TestDetailView<'_>,
-) -> Markup {
+) -> Html {
     let name = if view.attempts.total > 1 { attempt_name(test, attempt) } else { String::new() };
     html! {
         @if view.cases.total > 0 || view.cases_error.is_some() {

@@ -9,7 +9,7 @@ use bbb_html::{
 };
 use bbb_timeline::{ExecutionTotals, Timeline, TimelineStep, WorkerTotals};
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::frame::{self, Tab};
@@ -99,7 +99,7 @@ pub(super) async fn chart_data(request: PageRequest, build: Invocation) -> PageR
     .await?
 }
 
-fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
+fn chart(build: &Invocation, timeline: &Timeline) -> Html {
     // The script loads the data again when this address changes.
     let end_us = timeline
         .critical_path
@@ -149,7 +149,7 @@ fn chart(build: &Invocation, timeline: &Timeline) -> Markup {
     }
 }
 
-fn tables(request: &PageRequest, build: &Invocation, view: &TimingView<'_>) -> Markup {
+fn tables(request: &PageRequest, build: &Invocation, view: &TimingView<'_>) -> Html {
     let totals = &build.summary.actions;
     let stages = [
         ("Queue", totals.queue_us),
@@ -178,12 +178,12 @@ fn tables(request: &PageRequest, build: &Invocation, view: &TimingView<'_>) -> M
     }
 }
 
-fn share(part_us: u64, whole_us: u64) -> Markup {
+fn share(part_us: u64, whole_us: u64) -> Html {
     html! { (format::micros(part_us)) (meter(part_us, whole_us)) }
 }
 
 /// The number and the run time of the actions at `url`.
-fn totals_cells(build: &Invocation, totals: &ExecutionTotals, url: &Url) -> [Markup; 2] {
+fn totals_cells(build: &Invocation, totals: &ExecutionTotals, url: &Url) -> [Html; 2] {
     let time = quiet_link(&url.with("sort", "run"), format::micros(totals.exec_us));
     [
         quiet_link(url, format::count(totals.actions)),

@@ -7,7 +7,7 @@ use bbb_html::{
 };
 use bbb_scheduler::{OperationState, Stage};
 use bbb_tracker::{LiveAction, LiveActions, is_call};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::{
@@ -99,7 +99,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
 }
 
 /// The tables of calls and actions, or else the sentence `idle`.
-pub(super) fn in_progress(calls: &[LiveCall], actions: &[LiveAction], idle: &str) -> Markup {
+pub(super) fn in_progress(calls: &[LiveCall], actions: &[LiveAction], idle: &str) -> Html {
     html! {
         @if !calls.is_empty() { (calls::table(calls)) }
         @if !actions.is_empty() { (live::table(actions)) }
@@ -143,7 +143,7 @@ pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {
 }
 
 /// The size of a node's disk cache, linked to the page that says whether it is enough.
-fn cache_size(node: &NodeSummary) -> Markup {
+fn cache_size(node: &NodeSummary) -> Html {
     quiet_link(&Url::new("/cache/evictions"), format::bytes(node.cache_bytes))
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bbb_html::{Figures, Page, Url, command, empty, format, section, section_with};
 use bbb_row_index::{ActionTotals, BuildFilter};
 use bbb_tracker::{LiveAction, is_call};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -179,14 +179,14 @@ fn figures(view: &OverviewView) -> Figures {
         )
 }
 
-fn latest(view: &OverviewView) -> Markup {
+fn latest(view: &OverviewView) -> Html {
     match &view.history {
         Some(history) => html! { (builds_table(&history.latest)) },
         None => empty("The list of builds is not ready", "It appears here when the index answers."),
     }
 }
 
-fn first_build(view: &OverviewView) -> Markup {
+fn first_build(view: &OverviewView) -> Html {
     html! {
         p.muted { "Add these lines to your " code { ".bazelrc" } ". Bazel then prints a link to each build." }
         (command(&view.bazelrc))
@@ -197,7 +197,7 @@ fn first_build(view: &OverviewView) -> Markup {
     }
 }
 
-fn add_worker(line: &str) -> Markup {
+fn add_worker(line: &str) -> Html {
     html! {
         p.muted { "Any machine that reaches this address can run actions. It needs no key and no open port." }
         (command(line))
@@ -205,7 +205,7 @@ fn add_worker(line: &str) -> Markup {
     }
 }
 
-fn more_nodes(view: &OverviewView) -> Markup {
+fn more_nodes(view: &OverviewView) -> Html {
     html! {
         @if view.has_bucket {
             p.muted { "Nodes that share a bucket form a cluster. Start each of them like this:" }

@@ -7,7 +7,7 @@
 use bbb_html::{Column, Page, Table, Tabs, Url, empty, format, section, section_with};
 use bbb_scheduler::{OperationState, Stage};
 use bbb_tracker::{LiveAction, is_call};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::calls::{self, LiveCall};
@@ -83,7 +83,7 @@ fn draw(
     })
 }
 
-fn stage_switch(current: &str) -> Markup {
+fn stage_switch(current: &str) -> Html {
     let add = |tabs: Tabs, (stage, label)| tabs.tab(label, &urls::queue(stage), stage == current);
     STAGES.into_iter().fold(Tabs::new(), add).segmented("Stage")
 }

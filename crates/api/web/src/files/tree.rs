@@ -9,7 +9,7 @@ use bbb_html::{Nav, Page, Url, copy_button, empty, format, paging};
 use bbb_reapi::Tree;
 use bbb_store::{CasExt, MAX_MESSAGE_BYTES};
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use crate::addressed_blob::{AddressedBlob, digest_text};
@@ -114,7 +114,7 @@ impl DirectoryListing {
         }
     }
 
-    pub(crate) fn draw(&self, url: &Url) -> Markup {
+    pub(crate) fn draw(&self, url: &Url) -> Html {
         if self.entries.is_empty() {
             return empty("No files", "");
         }
@@ -138,7 +138,7 @@ impl DirectoryListing {
         }
     }
 
-    fn draw_entries(&self, range: Range<usize>) -> Markup {
+    fn draw_entries(&self, range: Range<usize>) -> Html {
         let open = self.entries.len() <= MAX_OPEN_ENTRIES || range.len() == 1;
         html! {
             @for entry in &self.entries[range] {

@@ -2,7 +2,7 @@
 
 use bbb_html::{Column, Table, Tone, Url, format, status_icon};
 use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::cells::{first_non_empty, quiet_link};
@@ -176,7 +176,7 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
 }
 
 /// A value as a link to the builds that have it.
-pub(crate) fn filter_link(name: &str, value: &str) -> Markup {
+pub(crate) fn filter_link(name: &str, value: &str) -> Html {
     if value.is_empty() {
         return html! { span.muted { (format::NONE) } };
     }

@@ -5,7 +5,7 @@ use bbb_html::chart::{Chart, Mark, Unit};
 use bbb_html::{Tone, Url, format, section};
 use bbb_rows::Timestamp;
 use chrono::DateTime;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use crate::headline::{Headline, Sentence};
@@ -61,7 +61,7 @@ pub(super) fn headline<'a>(
 pub(super) fn chart<'a>(
     title: &str,
     runs: impl DoubleEndedIterator<Item = &'a TimedResult>,
-) -> Markup {
+) -> Html {
     let runs: Vec<_> = runs.rev().collect();
     let [first, .., last] = &runs[..] else { return html! {} };
     let time = |run: &TimedResult| DateTime::from_timestamp_micros(run.ts.0).unwrap_or_default();

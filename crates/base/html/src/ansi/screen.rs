@@ -1,7 +1,7 @@
 //! The result of parsing terminal output: finished lines of styled text, which pages search, cut
 //! and render as HTML.
 
-use maud::Render;
+use maud::{Output, ToHtml};
 
 use super::style::Style;
 
@@ -99,14 +99,14 @@ impl<'a> Line<'a> {
     }
 }
 
-impl Render for Line<'_> {
-    fn render_to(&self, html: &mut String) {
+impl ToHtml for Line<'_> {
+    fn append_html_to(&self, output: &mut Output) {
         for (text, style) in self.spans() {
             let classes = style.classes().collect::<Vec<_>>().join(" ");
             if classes.is_empty() {
-                text.render_to(html);
+                output.push(text);
             } else {
-                maud::html! { span class=(classes) { (text) } }.render_to(html);
+                output.push(maud::html! { span class=(classes) { (text) } });
             }
         }
     }

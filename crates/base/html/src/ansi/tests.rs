@@ -1,7 +1,7 @@
 //! Tests that terminal output becomes the text and classes that a terminal would show, and that no
 //! input yields markup.
 
-use maud::Render;
+use maud::ToHtml;
 use proptest::prelude::*;
 
 use super::*;
@@ -29,13 +29,16 @@ fn shows_what_a_terminal_shows_at_the_end() {
 #[test]
 fn styles_become_classes_and_continue_on_the_next_line() {
     assert_eq!(
-        tail(b"\x1b[1;31ma\n<b>\x1b[m c", 1).0,
+        tail(b"\x1b[1;31ma\n<b>\x1b[m c", 1).into_string(),
         "<pre class=\"term\"><span class=\"t-bold t-red\">&lt;b&gt;</span> c\n</pre>"
     );
     // The last one sets an underline colour (`58;5;1`), which is skipped, and then green.
     for green in ["92", "38;5;46", "38;2;1;200;4", "38:2::1:200:4", "38:5:2", "58;5;1;32"] {
         let screen = parse(format!("\x1b[{green}mx").as_bytes());
-        assert_eq!(screen.line(0).unwrap().render().0, "<span class=\"t-green\">x</span>");
+        assert_eq!(
+            screen.line(0).unwrap().to_html().into_string(),
+            "<span class=\"t-green\">x</span>"
+        );
     }
 }
 
@@ -64,7 +67,7 @@ proptest! {
             prop_assert_eq!(line.spans().map(|span| span.0).collect::<String>(), line.text());
             prop_assert!(line.text().chars().all(|c| c == '\t' || !c.is_control()));
             let styled = line.spans().filter(|span| span.1.classes().next().is_some()).count();
-            prop_assert_eq!(line.render().0.matches('<').count(), 2 * styled);
+            prop_assert_eq!(line.to_html().into_string().matches('<').count(), 2 * styled);
         }
     }
 

@@ -1,6 +1,6 @@
 //! A heat map for the analytics pages: a table of shaded cells, such as tests by day.
 
-use maud::{Markup, Render, html};
+use maud::{Html, Output, ToHtml, html};
 
 use crate::url::Url;
 
@@ -52,7 +52,7 @@ pub struct HeatMap<'a> {
     heading: &'a str,
     labels: Vec<String>,
     legend: &'a [(Shade, &'a str)],
-    rows: Vec<Markup>,
+    rows: Vec<Html>,
 }
 
 impl<'a> HeatMap<'a> {
@@ -62,7 +62,7 @@ impl<'a> HeatMap<'a> {
     }
 
     /// Adds a row. The links of its cells are not tab stops, because a grid has thousands.
-    pub fn row(&mut self, name: impl Render, cells: impl IntoIterator<Item = Cell>) {
+    pub fn row(&mut self, name: impl ToHtml, cells: impl IntoIterator<Item = Cell>) {
         self.rows.push(html! {
             tr {
                 th scope="row" { (name) }
@@ -79,10 +79,10 @@ impl<'a> HeatMap<'a> {
     }
 }
 
-impl Render for HeatMap<'_> {
-    fn render(&self) -> Markup {
+impl ToHtml for HeatMap<'_> {
+    fn append_html_to(&self, output: &mut Output) {
         let every = self.labels.len().div_ceil(MAX_HEADINGS).max(1);
-        html! {
+        output.push(html! {
             div.cells {
                 ul.legend { @for (shade, name) in self.legend { li class=(shade.class()) { (name) } } }
                 table {
@@ -97,7 +97,7 @@ impl Render for HeatMap<'_> {
                     tbody { @for row in &self.rows { (row) } }
                 }
             }
-        }
+        });
     }
 }
 
@@ -111,7 +111,7 @@ mod tests {
             |text: &str| Cell { shade: Shade::Good, text: text.into(), url: Some(Url::new("/i")) };
         let mut grid = HeatMap::new("Test", vec!["Mon".into(), "Tue".into()], &[]);
         grid.row("a", [cell("1 passed"), cell("")]);
-        let html = grid.render().0;
+        let html = grid.to_html().into_string();
         assert_eq!(html.matches("<a ").count(), 1);
         assert!(html.contains(r#"<a href="/i" title="Mon: 1 passed""#), "{html}");
     }

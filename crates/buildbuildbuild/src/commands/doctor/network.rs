@@ -254,7 +254,7 @@ fn report_peer(
 
 /// Fetches `/cluster` from this machine, or from a peer that has proved to know the cluster's key.
 async fn fetch_cluster(settings: &Settings, address: &str) -> Option<ClusterResponse> {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    bbb_crypto::install();
     // The certificate for clients names the cluster, not each node's address, so it cannot be
     // verified here.
     let client = reqwest::Client::builder().no_proxy().tls_danger_accept_invalid_certs(true);

@@ -41,7 +41,7 @@ impl Contact {
 
     /// Returns `None` if a receiver would reject the contact.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        postcard::to_stdvec(self)
+        postcard::to_vec(self)
             .ok()
             .filter(|bytes| bytes.len() <= MAX_CONTACT_BYTES && self.is_valid())
     }
@@ -161,7 +161,7 @@ mod tests {
         ] {
             let contact = of(name, gossip);
             assert_eq!(contact.encode(), None, "{name} {gossip}");
-            assert_eq!(Contact::decode(&postcard::to_stdvec(&contact).unwrap()), None);
+            assert_eq!(Contact::decode(&postcard::to_vec(&contact).unwrap()), None);
         }
         assert!(of(&long[1..], "10.0.0.1:1").encode().unwrap().len() <= MAX_CONTACT_BYTES);
         let huge =

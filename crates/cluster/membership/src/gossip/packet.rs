@@ -91,6 +91,7 @@ fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
 
 /// Encodes `value` after the kind byte.
 fn tagged(kind: u8, value: &impl Serialize) -> Vec<u8> {
+    let mut packet = vec![kind];
     // Serializing plain structs into a `Vec` cannot fail. Receivers would drop the empty fallback.
-    postcard::to_extend(value, vec![kind]).unwrap_or_default()
+    postcard::to_extend(value, &mut packet).map(|()| packet).unwrap_or_default()
 }

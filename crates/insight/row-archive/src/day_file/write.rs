@@ -276,7 +276,7 @@ impl<S: RowSummary> Encoder<S> {
             groups: take(&mut self.groups),
             summary: take(&mut self.summary).encode()?,
         };
-        let encoded = postcard::to_stdvec(&block).map_err(Error::damaged)?;
+        let encoded = postcard::to_vec(&block).map_err(Error::damaged)?;
         let start = self.parquet.bytes_written() as u64;
         compress(&encoded)
             .and_then(|bytes| self.parquet.write_all(&bytes))

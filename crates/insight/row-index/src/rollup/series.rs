@@ -177,8 +177,9 @@ fn must_merge(sizes: &[usize], added_bytes: usize) -> bool {
 fn encode<'a, V: Serialize + 'a>(
     mut entries: impl Iterator<Item = (&'a String, &'a V)>,
 ) -> Result<Vec<u8>> {
-    let encoded = entries.try_fold(Vec::new(), |bytes, entry| postcard::to_extend(&entry, bytes));
-    encoded.map_err(|error| Error::ToSqlConversionFailure(error.into()))
+    let mut bytes = Vec::new();
+    let encoded = entries.try_for_each(|entry| postcard::to_extend(&entry, &mut bytes));
+    encoded.map(|()| bytes).map_err(|error| Error::ToSqlConversionFailure(error.into()))
 }
 
 fn decode<V: DeserializeOwned>(mut entries: &[u8], mut visit: impl FnMut(&str, V)) -> Result<()> {

@@ -58,7 +58,7 @@ fn stored(rows: &[AnyRow], rows_per_rollup: usize) -> Connection {
     for chunk in rows.chunks(rows_per_rollup) {
         let mut rollup = Rollup::default();
         chunk.iter().for_each(|row| rollup.add(row));
-        let bytes = postcard::to_stdvec(&rollup).unwrap();
+        let bytes = postcard::to_vec(&rollup).unwrap();
         postcard::from_bytes::<Rollup>(&bytes).unwrap().apply(&db, 0).unwrap();
     }
     db
@@ -71,7 +71,7 @@ fn sums<V: Merge + Serialize + DeserializeOwned>(
 ) -> Vec<Value> {
     let mut entries = Vec::new();
     series
-        .on_day(db, 0, |name, sum| entries.push(postcard::to_stdvec(&(name, sum)).unwrap()))
+        .on_day(db, 0, |name, sum| entries.push(postcard::to_vec(&(name, sum)).unwrap()))
         .unwrap();
     entries.sort();
     entries.into_iter().map(Value::Blob).collect()

@@ -28,7 +28,7 @@ async fn locations_of(rig: &Rig, text: &str) -> Vec<&'static str> {
         }
         for range in footer.blocks(IndexSummary::VERSION, &Tombstones::default()).unwrap() {
             let block = IndexBlock::decode(&file.fetch(&rig.archive, range.clone()).await.unwrap());
-            contents.push(("blocks", postcard::to_stdvec(&block.unwrap()).unwrap()));
+            contents.push(("blocks", postcard::to_vec(&block.unwrap()).unwrap()));
         }
     }
     for file in std::fs::read_dir(rig.folder.path()).unwrap() {

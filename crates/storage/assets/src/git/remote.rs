@@ -131,7 +131,7 @@ impl Remote {
         origins: &OriginClient,
     ) -> Result<Vec<(String, String)>, UriFetchError> {
         let route =
-            origins.route(&self.url).await.map_err(|error| AttemptError::from(error).failure)?;
+            origins.route(&self.url).await.map_err(|error| *AttemptError::from(error).failure)?;
         let scheme = self.url.scheme();
         if scheme != "https" && !origins.is_listed(&self.url, &route) {
             let what = "git requires https, except for hosts that --fetch_allow lists";

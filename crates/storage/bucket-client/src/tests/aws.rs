@@ -6,7 +6,7 @@ use std::{
 };
 
 use bbb_test_bucket::s3::{KEYS, error, serve};
-use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use rustls::{ServerConfig, pki_types::PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
@@ -26,7 +26,7 @@ async fn write(endpoint: &str, variables: &[(&str, &str)]) -> Result<(), String>
 pub(super) fn self_signed() -> (TlsAcceptor, String) {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();
-    let tls = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let tls = ServerConfig::builder_with_provider(Arc::new(bbb_crypto::provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

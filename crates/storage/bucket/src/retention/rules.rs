@@ -244,7 +244,7 @@ fn parse<T: DeserializeOwned + Default>(xml: &str, name: &str) -> Result<T, Stri
     let is_expected = loop {
         match reader.read_event() {
             Ok(Event::Start(outer) | Event::Empty(outer)) => {
-                break outer.local_name().as_ref().ends_with(name.as_bytes());
+                break outer.local_name().as_ref().ends_with(name);
             }
             Ok(Event::Eof) | Err(_) => break false,
             Ok(_) => {}

@@ -148,9 +148,7 @@ async fn a_pull_keeps_its_bytes_through_breaks_outages_and_tokens_that_expire() 
         if request.line.contains("/token") {
             return Response::new(200, format!(r#"{{"token": "{token}"}}"#));
         }
-        if outages
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1))
-            .is_ok()
+        if outages.try_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1)).is_ok()
         {
             return Response::new(503, "");
         }

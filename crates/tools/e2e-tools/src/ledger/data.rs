@@ -106,7 +106,7 @@ impl Step {
 /// `1 + index` for a blob's bytes.
 fn key(seed: u64, number: u64, stream: u64) -> [u8; 32] {
     let mut key = [0; 32];
-    for (part, value) in key.chunks_exact_mut(8).zip([seed, number, stream]) {
+    for (part, value) in key.as_chunks_mut::<8>().0.iter_mut().zip([seed, number, stream]) {
         part.copy_from_slice(&value.to_le_bytes());
     }
     key

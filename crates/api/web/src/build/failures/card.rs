@@ -2,7 +2,7 @@
 //! about it, then its output, command and circumstances.
 
 use bbb_html::{KeyValues, Tone, command, copy_button, format, status_icon};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Failure;
 use crate::action_failure::with_circumstances;
@@ -15,7 +15,7 @@ const MAX_OPEN_COMMAND_BYTES: usize = 300;
 /// A longer command is cut in HTML.
 const MAX_COMMAND_CHARS: usize = 10_000;
 
-pub(in crate::build) fn draw(request: &PageRequest, failures: &Paged<Failure>) -> Markup {
+pub(in crate::build) fn draw(request: &PageRequest, failures: &Paged<Failure>) -> Html {
     html! { div.stack {
         @for failure in &failures.items { (card(request, failure)) }
         (failures.links(&request.url))
@@ -34,7 +34,7 @@ impl Failure {
     }
 }
 
-fn card(request: &PageRequest, failure: &Failure) -> Markup {
+fn card(request: &PageRequest, failure: &Failure) -> Html {
     let title = if failure.label.is_empty() { failure.general_title() } else { &failure.label };
     let output = html! { @for output in &failure.output { (output) } };
     html! { article.card.failure {
@@ -46,7 +46,7 @@ fn card(request: &PageRequest, failure: &Failure) -> Markup {
         (cases(request, failure))
         @if !failure.has_case_messages() {
             (output)
-        } @else if !output.0.is_empty() {
+        } @else if let Some(output) = bbb_html::non_empty(&output) {
             details { summary { "Log" } (output) }
         }
         @match &failure.command {
@@ -65,7 +65,7 @@ fn card(request: &PageRequest, failure: &Failure) -> Markup {
     } }
 }
 
-fn cases(request: &PageRequest, failure: &Failure) -> Markup {
+fn cases(request: &PageRequest, failure: &Failure) -> Html {
     let more = (failure.failed_cases - failure.cases.len()) as u64;
     html! {
         @for case in &failure.cases { div.case {
@@ -79,7 +79,7 @@ fn cases(request: &PageRequest, failure: &Failure) -> Markup {
     }
 }
 
-fn buttons(request: &PageRequest, failure: &Failure) -> Markup {
+fn buttons(request: &PageRequest, failure: &Failure) -> Html {
     // A test's page is part of the build. An action's is not, so a share link does not open it.
     let url = failure.url.as_ref().filter(|_| failure.kind == "test" || !request.is_restricted());
     html! { div.row {
