@@ -163,7 +163,7 @@ fn header(field: &str, name: &str, value: &str) -> Result<(HeaderName, HeaderVal
             format!("sets the header {name}, which clients may not set"),
         ));
     }
-    let value = HeaderValue::from_str(value);
+    let value = HeaderValue::from_bytes(value.as_bytes());
     let mut value =
         value.map_err(|_| Invalid::new(field, format!("has an invalid value for {name}")))?;
     value.set_sensitive(true);

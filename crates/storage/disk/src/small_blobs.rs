@@ -76,8 +76,8 @@ impl SmallBlobs {
 fn first_in_first_out(capacity_bytes: u64) -> Cache<Key, Bytes, Weight> {
     let mut options = OptionsBuilder::new();
     options.estimated_items_capacity(1_000).weight_capacity(capacity_bytes).hot_allocation(0.1);
-    #[expect(clippy::expect_used, reason = "it fails only if one of the two capacities is not set")]
-    let options = options.build().expect("both capacities are set");
+    #[expect(clippy::expect_used, reason = "it fails only if the capacity is not set")]
+    let options = options.build().expect("the capacity is set");
     Cache::with_options(options, Weight, DefaultHashBuilder::default(), DefaultLifecycle::default())
 }
 

@@ -26,9 +26,9 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 /// The part of the cache that protects its frames from newer ones. No frame may be larger.
 const HOT_SHARE: f64 = 0.5;
 
-/// A low guess of a frame's size. The cache remembers evicted keys in proportion to the entries
-/// that it expects, and a blob whose key it remembers may enter the protected part.
-const EXPECTED_FRAME_BYTES: u64 = 32 << 10;
+/// How many evicted keys the cache remembers for each entry. A blob whose key it remembers may
+/// enter the protected part.
+const EVICTED_KEYS_PER_ENTRY: f64 = 1.0;
 
 /// The memory of an entry besides its bytes, without the instance's name.
 const ENTRY_BYTES: usize = 256;
@@ -54,12 +54,11 @@ impl Weighter<BlobKey, Bytes> for EntryWeight {
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        let entries = (limit_bytes / EXPECTED_FRAME_BYTES) as usize;
         let mut options = OptionsBuilder::new();
         // A frame must fit into one shard.
-        options.shards(1).estimated_items_capacity(entries).weight_capacity(limit_bytes);
-        options.hot_allocation(HOT_SHARE);
-        #[expect(clippy::expect_used, reason = "both required options are set")]
+        options.shards(1).weight_capacity(limit_bytes);
+        options.hot_allocation(HOT_SHARE).ghost_allocation(EVICTED_KEYS_PER_ENTRY);
+        #[expect(clippy::expect_used, reason = "the only required option is set")]
         let options = options.build().expect("the options are complete");
         let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
         Self(Arc::new(Cache::with_options(options, EntryWeight, hasher, lifecycle)))

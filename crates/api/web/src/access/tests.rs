@@ -99,7 +99,8 @@ fn protected() -> Gate {
 }
 
 fn headers(name: &'static str, value: &str) -> HeaderMap {
-    HeaderMap::from_iter([(http::HeaderName::from_static(name), value.parse().unwrap())])
+    let value = value.as_bytes().try_into().unwrap();
+    HeaderMap::from_iter([(http::HeaderName::from_static(name), value)])
 }
 
 #[test]
