@@ -4,16 +4,14 @@
 //! The caller first gets the blob from its store, so this cache never serves a blob that the store
 //! no longer has.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bbb_digest::{Digest, InstanceName};
 use bbb_store::{Blob, Content, Encoding, Error, Result, blocking, zstd};
+use bbb_sync::{SingleFlight, lock};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quick_cache::{
-    DefaultHashBuilder, OptionsBuilder, Weighter,
-    sync::{Cache, DefaultLifecycle},
-};
+use hashlink::LruCache;
 
 use crate::{Budget, Reservation};
 
@@ -22,13 +20,6 @@ const MAX_BLOB_BYTES: u64 = 4 << 20;
 
 /// Smaller blobs are compressed on the async thread, in a fraction of a millisecond.
 const MAX_INLINE_BYTES: usize = 64 << 10;
-
-/// The part of the cache that protects its frames from newer ones. No frame may be larger.
-const HOT_SHARE: f64 = 0.5;
-
-/// How many evicted keys the cache remembers for each entry. A blob whose key it remembers may
-/// enter the protected part.
-const EVICTED_KEYS_PER_ENTRY: f64 = 1.0;
 
 /// The memory of an entry besides its bytes, without the instance's name.
 const ENTRY_BYTES: usize = 256;
@@ -41,27 +32,49 @@ pub(super) type Pieces = zstd::ByteStream<Error>;
 
 /// Compressed blobs within a memory limit. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct CompressedBlobs(Arc<Cache<BlobKey, Bytes, EntryWeight>>);
+pub(crate) struct CompressedBlobs {
+    limit_bytes: u64,
+    frames: Arc<Mutex<Frames>>,
+    compressions: Arc<SingleFlight<BlobKey, Result<Bytes, Arc<Error>>>>,
+}
 
-#[derive(Clone)]
-struct EntryWeight;
-
-impl Weighter<BlobKey, Bytes> for EntryWeight {
-    fn weight(&self, (instance, _): &BlobKey, frame: &Bytes) -> u64 {
-        (ENTRY_BYTES + instance.as_str().len() + frame.len()) as u64
-    }
+/// The least recently used go first, because the readers of a build want its new outputs.
+#[derive(Debug)]
+struct Frames {
+    by_key: LruCache<BlobKey, Bytes>,
+    taken_bytes: u64,
 }
 
 impl CompressedBlobs {
     pub(crate) fn new(limit_bytes: u64) -> Self {
-        let mut options = OptionsBuilder::new();
-        // A frame must fit into one shard.
-        options.shards(1).weight_capacity(limit_bytes);
-        options.hot_allocation(HOT_SHARE).ghost_allocation(EVICTED_KEYS_PER_ENTRY);
-        #[expect(clippy::expect_used, reason = "the only required option is set")]
-        let options = options.build().expect("the options are complete");
-        let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
-        Self(Arc::new(Cache::with_options(options, EntryWeight, hasher, lifecycle)))
+        let frames = Mutex::new(Frames { by_key: LruCache::new_unbounded(), taken_bytes: 0 });
+        Self { limit_bytes, frames: Arc::new(frames), compressions: Arc::default() }
+    }
+
+    /// One frame must not displace all others.
+    fn admits(&self, frame_bytes: usize) -> bool {
+        frame_bytes as u64 <= self.limit_bytes / 2
+    }
+
+    fn cached(&self, key: &BlobKey) -> Option<Bytes> {
+        lock(&self.frames).by_key.get(key).cloned()
+    }
+
+    fn insert(&self, key: BlobKey, frame: Bytes) {
+        let weight = |(instance, _): &BlobKey, frame: &Bytes| {
+            (ENTRY_BYTES + instance.as_str().len() + frame.len()) as u64
+        };
+        let mut frames = lock(&self.frames);
+        if !self.admits(frame.len()) || frames.by_key.contains_key(&key) {
+            return;
+        }
+        frames.taken_bytes += weight(&key, &frame);
+        frames.by_key.insert(key, frame);
+        while frames.taken_bytes > self.limit_bytes
+            && let Some((key, frame)) = frames.by_key.remove_lru()
+        {
+            frames.taken_bytes -= weight(&key, &frame);
+        }
     }
 
     /// Whether this is a whole, uncompressed blob that the node has at hand. No other is cached.
@@ -84,17 +97,26 @@ impl CompressedBlobs {
     /// Returns the blob as one zstd frame. [`Self::needed_bytes`] must be `Some` for it. Concurrent
     /// readers compress it once.
     pub(super) async fn get_or_compress(&self, key: BlobKey, blob: Blob) -> Result<Bytes> {
-        self.0.get_or_insert_async(&key, compress(blob)).await
+        if let Some(frame) = self.cached(&key) {
+            return Ok(frame);
+        }
+        let cache = self.clone();
+        let (compression, _) = self.compressions.join_or_start(key.clone(), async move {
+            let frame = compress(blob).await?;
+            cache.insert(key, frame.clone());
+            Ok(frame)
+        });
+        compression.await.map_err(|error| error.duplicate())
     }
 
     /// The cached frame, if `budget` can spare the memory until its reader drops it.
     pub(super) fn get(&self, key: &BlobKey, budget: &Budget) -> Option<Bytes> {
-        let frame = self.0.get(key)?;
+        let frame = self.cached(key)?;
         Some(budget.try_reserve_spare(frame.len() as u64)?.holding(frame))
     }
 
     /// Passes on the pieces of a blob's frame, and caches a copy once they have ended without an
-    /// error. It gives up a copy that outgrows [`HOT_SHARE`], or what `budget` can spare.
+    /// error. It gives up a copy that outgrows half of the cache, or what `budget` can spare.
     pub(super) fn record(&self, key: BlobKey, frame: Pieces, budget: &Budget) -> Pieces {
         let copy = FrameCopy {
             cache: self.clone(),
@@ -106,7 +128,7 @@ impl CompressedBlobs {
         let pieces = stream::try_unfold((frame, Some(copy)), |(mut frame, copy)| async move {
             let Some(piece) = frame.try_next().await? else {
                 if let Some(FrameCopy { cache, key, bytes, .. }) = copy {
-                    cache.0.insert(key, bytes.into_boxed_slice().into());
+                    cache.insert(key, bytes.into_boxed_slice().into());
                 }
                 return Ok(None);
             };
@@ -128,7 +150,7 @@ struct FrameCopy {
 
 impl FrameCopy {
     fn extended(mut self, piece: &[u8]) -> Option<Self> {
-        if (self.bytes.len() + piece.len()) as f64 > self.cache.0.capacity() as f64 * HOT_SHARE {
+        if !self.cache.admits(self.bytes.len() + piece.len()) {
             return None;
         }
         self.memory.merge(self.budget.try_reserve_spare(piece.len() as u64)?);
@@ -185,22 +207,19 @@ mod tests {
 
     #[test]
     fn a_full_cache_takes_in_the_outputs_of_the_next_build() {
-        let CompressedBlobs(cache) = CompressedBlobs::new(64 << 20);
+        let cache = CompressedBlobs::new(64 << 20);
         let frame = Bytes::from(vec![0; 512 << 10]);
         let count_misses = |blobs: std::ops::Range<u32>| {
             let digests = blobs.map(|number| Digest::of(Function::Sha1, &number.to_le_bytes()));
             let keys = digests.map(|digest| (InstanceName::default(), digest));
-            let missed = keys.filter(|key| cache.get(key).is_none());
+            let missed = keys.filter(|key| cache.cached(key).is_none());
             missed.map(|key| cache.insert(key, frame.clone())).count()
         };
-        for small in [0..50, 50..100, 100..150, 150..200] {
-            assert_eq!([(); 2].map(|()| count_misses(small.clone())), [50, 0], "{small:?}");
+        for outputs in [0..50, 50..100, 100..200, 200..300, 300..400] {
+            let misses = [(); 2].map(|()| count_misses(outputs.clone()));
+            assert_eq!(misses, [outputs.len(), 0], "{outputs:?}");
         }
-        // Outputs that need over half of the cache displace the older ones in a few rounds.
-        for large in [200..300, 300..400] {
-            let misses = [(); 8].map(|()| count_misses(large.clone()));
-            assert_eq!(misses.last(), Some(&0), "{large:?}: {misses:?}");
-        }
+        assert_eq!(lock(&cache.frames).by_key.len(), 127);
     }
 
     /// Streams `pieces` through a cache of 1 MiB, stops after `count` of them, and returns what the
