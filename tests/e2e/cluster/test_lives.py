@@ -32,6 +32,13 @@ async def test_deaths_and_returns_are_noticed(site: Site) -> None:
     nodes[4].kill()
     nodes[4].spawn()
     await agree(nodes)
+    generation = (await nodes[4].cluster_page())["node"]["generation"]
+
+    async def has_replaced_the_old_process() -> bool:
+        pages = [await node.cluster_page() for node in nodes]
+        return all(generation in [member["generation"] for member in page["members"]] for page in pages)
+
+    await wait_until("all know the new process", has_replaced_the_old_process, 60)
     await keep_seeing(nodes, 6)
 
     moved = nodes[3]
