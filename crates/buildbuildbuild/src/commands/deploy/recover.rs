@@ -215,6 +215,6 @@ fn update_admin_file(
     });
     let secret = header.and_then(|it| Some(it.split_once('=')?.1));
     let ca = std::path::absolute(folder.dir.join(CA))?;
-    let ca = (certificates::is_from_init(&folder.dir)).then_some(&*ca);
+    let ca = certificates::is_from_init(&folder.dir).then_some(&*ca);
     write_all(&folder.dir, &[(ADMIN_FILE, admin_env(&server, secret, ca)?)])
 }
