@@ -133,7 +133,7 @@ async def test_it_learns_from_a_peer_that_it_cannot_admit(cluster: Cluster, buck
     assert await sick.members() <= {sick.name}
 
     async def is_uploaded() -> bool:
-        return "\nbuildbuildbuild_write_back_pending 0\n" in await command(healthy, "GET", "/metrics")
+        return await healthy.pending() == 0
 
     assert "removed the entry" in await command(healthy, "DELETE", paths[1])
     await wait_until("the removal is in the bucket", is_uploaded, 60)

@@ -78,7 +78,7 @@ pub(super) fn connect(
     let mut builder = GoogleCloudStorageBuilder::new()
         .with_bucket_name(bucket)
         .with_retry(no_retries())
-        // That request belongs to the JSON API, and all others to the XML API.
+        // A bulk delete belongs to the JSON API, and all other requests to the XML API.
         .with_disable_bulk_delete(true)
         // Plain HTTP is used only if the endpoint begins with `http://`.
         .with_client_options(base_options().with_allow_http(true))
