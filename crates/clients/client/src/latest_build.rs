@@ -116,6 +116,9 @@ pub(crate) async fn find(connection: &Connection) -> anyhow::Result<FoundBuild> 
     } else {
         warn(&format!("the latest build of {of} is {latest}"));
     }
+    if shown.is_call() && !checkout.is_own_call(shown, identity) {
+        warn("this job has made no call, so the call that is shown is another job's");
+    }
     Ok(FoundBuild { id: shown.id.clone(), call: checkout.call.filter(|call| call.id == shown.id) })
 }
 
@@ -223,11 +226,8 @@ impl Checkout {
         let ids = listed.iter().filter(|build| build.is_call()).map(|call| &call.id);
         let ids: HashSet<_> = ids.chain(local.map(|call| &call.id)).cloned().collect();
         let listed = listed.into_iter().filter(|it| it.is_call() || !ids.contains(&it.build_id));
-        // Anybody can name a job.
-        let is_of_job = |it: &ListedBuild| {
-            it.is_call() && (is_local(it) || it.group == self.job && it.is_of(identity))
-        };
-        let (mut calls, mut others): (Vec<_>, Vec<_>) = listed.partition(is_of_job);
+        let (mut calls, mut others): (Vec<_>, Vec<_>) =
+            listed.partition(|build| self.is_own_call(build, identity));
         others.retain(|build| self.has(build) && (build.names_origin() || build.is_of(identity)));
         if let Some(call) = local.filter(|_| !calls.iter().any(is_local)) {
             calls.push(ListedBuild {
@@ -248,6 +248,12 @@ impl Checkout {
         others.retain(|build| !build.is_call() && build.started_ms >= end_ms && is_here(build));
         calls.extend(others);
         calls
+    }
+
+    fn is_own_call(&self, build: &ListedBuild, identity: &str) -> bool {
+        let is_local = self.call.as_ref().is_some_and(|call| call.id == build.id);
+        // Anybody can name a job.
+        build.is_call() && (is_local || build.group == self.job && build.is_of(identity))
     }
 
     fn is_workspace_of(&self, build: &ListedBuild) -> bool {
