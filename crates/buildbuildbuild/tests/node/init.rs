@@ -103,6 +103,7 @@ async fn an_invitation_sets_up_a_home_and_logout_restores_it() {
     let forged = format!("{}/{ca}", invitation.rsplit_once('/').unwrap().0);
     let (code, refusal) = run(bob, &["login", &forged, "--bazelrc"]);
     assert!(code == Some(1) && refusal.contains("unknown CA"), "{refusal}");
+    assert!(refusal.contains(&format!(":{port} (from the invitation): ")), "{refusal}");
     assert_eq!(fs::read_dir(bob).unwrap().count(), 0);
 
     let own = "build --jobs=3\r\n";

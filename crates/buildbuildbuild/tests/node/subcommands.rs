@@ -22,6 +22,21 @@ pub(crate) fn certificate(folder: &Path) -> [String; 2] {
 }
 
 #[tokio::test]
+async fn a_client_with_tls_is_told_that_the_node_has_none() {
+    let node = Node::start(&[]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let [cert, _] = certificate(folder.path());
+    let url = format!("grpcs://{}", node.address());
+    let output = Command::new(env!("CARGO_BIN_EXE_buildbuildbuild"))
+        .args(["distrust", &url, "--tls_certificate", &cert])
+        .output()
+        .unwrap();
+    let said = String::from_utf8(output.stderr).unwrap();
+    assert!(said.contains(&format!("{url} (from the command line): ")), "{said}");
+    assert!(said.contains("if the node has no --tls_cert, use grpc://"), "{said}");
+}
+
+#[tokio::test]
 async fn all_clients_reach_a_node_with_tls_and_a_header_by_the_same_flags() {
     let folder = tempfile::tempdir().unwrap();
     let [cert, key] = certificate(folder.path());

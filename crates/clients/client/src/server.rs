@@ -56,6 +56,7 @@ enum ServerSource {
     Flag,
     /// The first argument, where an address without a port and without TLS means port 80.
     Argument,
+    Invitation,
     Link,
     Bazelrc,
     AdminFile,
@@ -70,6 +71,12 @@ impl ServerArgs {
             "{server:?} and --server both name a node: give one"
         );
         Ok(Self { server: Some(server), source: ServerSource::Argument, ..self })
+    }
+
+    /// Takes the server from an invitation that is being accepted.
+    pub(crate) fn or_invited(self, server: &Address) -> anyhow::Result<Self> {
+        let named = self.or_positional(Some(server.to_string()))?;
+        Ok(Self { source: ServerSource::Invitation, ..named })
     }
 
     /// For a command of administrators: without any server or credential, takes both from the
@@ -238,10 +245,12 @@ impl ServerArgs {
     /// The server as it was written, and where, for messages.
     pub(crate) fn url_and_source(&self) -> (String, &'static str) {
         let (url, source) = match (self.server.clone(), self.source) {
+            (Some(url), ServerSource::Argument) => (url, "from the command line"),
+            (Some(url), ServerSource::Invitation) => (url, "from the invitation"),
             (Some(url), ServerSource::Link) => (url, "from the link"),
             (Some(url), ServerSource::Bazelrc) => (url, "from .bazelrc"),
             (Some(url), ServerSource::AdminFile) => (url, "from admin.env"),
-            (Some(url), _) => (url, "--server"),
+            (Some(url), ServerSource::Flag) => (url, "--server"),
             (None, _) => self.default_url_and_source(),
         };
         (url.trim().to_ascii_lowercase(), source)
@@ -260,7 +269,7 @@ impl ServerArgs {
 
     pub(crate) fn address(&self) -> anyhow::Result<Address> {
         let (url, source) = self.url_and_source();
-        let usage = || format!("{source}={url}: use grpc://HOST:PORT or grpcs://HOST:PORT");
+        let usage = || format!("{url} ({source}): use grpc://HOST:PORT or grpcs://HOST:PORT");
         let uri: Uri = url.parse().with_context(usage)?;
         let is_tls = match uri.scheme_str() {
             Some("grpc" | "http") => false,

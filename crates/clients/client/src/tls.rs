@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rustls::{
-    CertificateError, ClientConfig, RootCertStore,
+    AlertDescription, CertificateError, ClientConfig, RootCertStore,
     client::{verify_server_cert_signed_by_trust_anchor, verify_server_name},
     pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject as _},
     server::ParsedCertificate,
@@ -143,7 +143,7 @@ impl TlsArgs {
     }
 }
 
-/// Advice for certificate errors whose rustls message is only a name.
+/// Advice for errors whose rustls message is only a name.
 pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => Some(
@@ -156,6 +156,10 @@ pub(crate) fn explain(error: &rustls::Error) -> Option<&'static str> {
                 "its certificate is marked as a CA certificate, which only some clients accept; \
                  make it with `-addext basicConstraints=CA:FALSE`",
             )
+        }
+        // A node without a certificate sends this alert, and so may a proxy.
+        rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            Some("it refused the TLS handshake; if the node has no --tls_cert, use grpc://")
         }
         _ => None,
     }

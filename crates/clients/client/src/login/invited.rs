@@ -43,7 +43,7 @@ pub(super) async fn accept(
 ) -> anyhow::Result<String> {
     let bazelrc = bazelrc.map(full_path).transpose()?;
     let file = bazelrc.as_deref().map(UserFile::for_login).transpose()?;
-    let mut server = server.or_positional(Some(address.to_string()))?;
+    let mut server = server.or_invited(&address)?;
     server.tls.authorities.clone_from(&authorities);
     let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
     connection.headers = bearer(&token)?;
