@@ -66,8 +66,8 @@ impl<'a> Packet<'a> {
         let (&kind, rest) = bytes.split_first()?;
         match kind {
             SWIM => Some(Self::Swim(rest)),
-            HELLO => decode_exact(rest).map(Self::Hello),
-            SUSPICION => decode_exact(rest).map(Self::Suspicion),
+            HELLO => postcard::from_bytes_exact(rest).ok().map(Self::Hello),
+            SUSPICION => postcard::from_bytes_exact(rest).ok().map(Self::Suspicion),
             _ => None,
         }
     }
@@ -78,14 +78,6 @@ impl<'a> Packet<'a> {
             Self::Hello(hello) => tagged(HELLO, hello),
             Self::Suspicion(suspicion) => tagged(SUSPICION, suspicion),
         }
-    }
-}
-
-/// Decodes a value, rejecting trailing bytes.
-fn decode_exact<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Some(value),
-        Ok(_) | Err(_) => None,
     }
 }
 
