@@ -206,6 +206,13 @@ mod tests {
     }
 
     #[test]
+    fn a_header_value_need_not_be_ascii() {
+        let mut credentials = Credentials::default();
+        credentials.add_for_all("q", "X-Token", "clé").unwrap();
+        assert_eq!(credentials.headers(0)["x-token"].as_bytes(), "clé".as_bytes());
+    }
+
+    #[test]
     fn debug_output_and_errors_hide_header_values() {
         let mut credentials = Credentials::default();
         credentials.add_for_all("q", "X-Token", "secret").unwrap();
