@@ -3,7 +3,7 @@
 
 # In the order of loading. Each kernel has some of them built in.
 modules=(virtio virtio_ring virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci virtio_blk crc16 crc32c_generic mbcache jbd2 ext4 fuse overlay tun
-  failover net_failover dimlib virtio_net)
+  failover net_failover dimlib virtio_net libcrc32c nfnetlink nf_tables nf_reject_ipv4 nf_reject_ipv6 nft_reject nft_reject_inet)
 
 # unpack ARCH SUITE PACKAGES FOLDER: runs none of the packages' scripts, so it works for any architecture.
 unpack() {
