@@ -279,8 +279,15 @@ impl ServerArgs {
         };
         self.tls.refuse_unless(is_tls)?;
         let plain_port = if self.source == ServerSource::Argument { 80 } else { DEFAULT_PORT };
-        let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { plain_port });
-        Ok(Address { host: uri.host().with_context(usage)?.to_owned(), port, is_tls })
+        let authority = uri.authority().with_context(usage)?;
+        let host_and_port = authority.as_str().rsplit('@').next();
+        // `Uri` takes an invalid port for none, and the default port may be another server's.
+        anyhow::ensure!(
+            authority.port().is_some() || host_and_port == Some(authority.host()),
+            "{url} ({source}): the port must be a number up to 65535"
+        );
+        let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { plain_port });
+        Ok(Address { host: authority.host().to_owned(), port, is_tls })
     }
 
     /// The stored credentials that may be sent to the server. Credentials stored for TLS are never
@@ -396,6 +403,31 @@ fn has_local_node() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_absent_port_becomes_the_default() {
+        for (text, expected) in [
+            ("grpc://node:65535", Some(65535)),
+            ("grpc://node", Some(1234)),
+            ("grpcs://user:secret@node/", Some(443)),
+            ("grpc://[::1]", Some(1234)),
+            ("grpc://[::1]:80", Some(80)),
+            ("grpc://node:65536", None),
+            ("grpcs://node:80x", None),
+            ("grpc://[::1]:-1", None),
+            ("grpc://node:", None),
+            ("node:node", None),
+        ] {
+            let server = ServerArgs {
+                server: Some(text.to_owned()),
+                header: Vec::new(),
+                tls: TlsArgs::default(),
+                source: ServerSource::Flag,
+                bazel_headers: Box::default(),
+            };
+            assert_eq!(server.address().ok().map(|it| it.port), expected, "{text}");
+        }
+    }
 
     #[test]
     fn the_server_is_bazels_unless_that_is_in_doubt() {
