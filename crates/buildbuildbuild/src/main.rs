@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_client::{ServerArgs, WorkerServer, print};
+use bbb_client::{ServerArgs, WorkerServer, print, record_usage_error};
 use buildbuildbuild::{
     commands::{bench, bucket, deploy, doctor, init, replay},
     flags::{
@@ -59,7 +59,8 @@ fn run() -> anyhow::Result<()> {
     let environment: Environment = variables
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
-    match flags::parse_in(std::env::args_os(), &environment)? {
+    let parsed = flags::parse_in(std::env::args_os(), &environment);
+    match parsed.inspect_err(|_| record_usage_error(USAGE_EXIT_CODE.into()))? {
         CommandLine::Print(text) => print(&text),
         CommandLine::Subcommand(subcommand) => run_subcommand(*subcommand, &Flags::default())?,
         CommandLine::Node(flags) => {

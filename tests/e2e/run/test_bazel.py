@@ -68,10 +68,7 @@ async def test_bazel_uses_a_cluster_of_one_slot_without_any_edit(cluster: Cluste
         assert f" is {failed_early}" in said and "## Passed" not in said, said
     await shell("buildbuildbuild run -- bazel test //:primes_test", "bbb_dev")
     said = (await shell("buildbuildbuild report")).output
-    assert f"your latest build of topic is {failed_early}" in said and "by token:dev/1" in said, said
-    assert "another job's" not in said, said
-    said = (await shell("BBB_JOB=without-a-call buildbuildbuild report")).output
-    assert f" is {failed_early}" in said and "the call that is shown is another job's" in said, said
+    assert f"your latest build of this job is {failed_early}" in said and "by token:dev/1" in said, said
 
 
 @pytest.mark.tools("registry", "small-image")

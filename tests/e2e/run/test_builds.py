@@ -12,6 +12,7 @@ from lab.machine import add_bazel
 from lab.node import Node
 from lab.processes import bind, run
 from lab.runners import OWN_FAILURE, Checkout, show_bazel
+from lab.settings import BINARY, TRIAL
 
 WORKSPACE = {
     "MODULE.bazel": "",
@@ -64,6 +65,23 @@ async def test_report_shows_the_latest_call_of_its_own_job(node: Node, checkout:
     checkout.environment["BBB_JOB"] = other.environment["BBB_JOB"] = "shared"
     await checkout.run("false", code=1)
     assert await verdict(other) == "Failed"
+    other.environment["BBB_JOB"] = "without-a-call"
+    report = (await command(other, "report")).stdout
+    assert report.startswith("**This job has made no call. The verdict below is another job's.**\n\n## Failed"), report
+
+
+@pytest.mark.parametrize("program", [BINARY, TRIAL / "bbb"], ids=["node", "bbb"])
+async def test_report_fails_after_an_invalid_command_line_of_run(checkout: Checkout, program: Path) -> None:
+    async def typed(*words: str, code: int) -> None:
+        await run(program, *words, code=code, cwd=checkout.folder, env=checkout.environment)
+
+    await checkout.run("true")
+    await typed("run", "--help", code=0)
+    await typed("report", "--wiat=0s", code=2)
+    assert await verdict(checkout) == "Passed"
+    await typed("run", "--timout=5m", "--", "true", code=2)
+    report = (await command(checkout, "report")).stdout
+    assert report.startswith("## Failed") and "exited with 2: `its command line is invalid`" in report, report
 
 
 async def test_report_never_passes_after_a_failure_of_ours_or_an_interrupt(node: Node, checkout: Checkout) -> None:
@@ -71,6 +89,7 @@ async def test_report_never_passes_after_a_failure_of_ours_or_an_interrupt(node:
     await checkout.run("--secret=UNSET", "true", code=OWN_FAILURE)
     report = (await command(checkout, "report")).stdout
     assert report.startswith("## Failed: `run -- true`") and "UNSET" in report, report
+    assert "name a server with --server" in (await command(checkout, "log", node.url, "//:any", code=1)).stderr
     assert "has not started" in (await command(checkout, "log", "//:any", code=1)).stderr
 
     await checkout.run("--output=absent", "true", code=OWN_FAILURE)

@@ -85,10 +85,13 @@ struct ListedBuild {
 }
 
 /// The build that `report` and `log` show.
+#[derive(Default)]
 pub(crate) struct FoundBuild {
     pub(crate) id: String,
     /// What this machine knows of it, if it is the latest call of this checkout.
     pub(crate) call: Option<LocalCall>,
+    /// Whether it is another job's call, because this job has made none.
+    pub(crate) is_of_other_job: bool,
 }
 
 /// Finds the build, and says on stderr which one that is. The job's own calls come before the other
@@ -109,17 +112,19 @@ pub(crate) async fn find(connection: &Connection) -> anyhow::Result<FoundBuild> 
     })?;
     let own = builds.iter().rfind(|it| it.is_of(identity)).filter(|own| own.id != latest.id);
     let shown = own.unwrap_or(latest);
-    let of = if shown.is_call() && !checkout.has(shown) { "this job" } else { revision };
+    let is_own_call = checkout.is_own_call(shown, identity);
+    let of = if is_own_call { "this job" } else { revision };
     if let Some(own) = own {
         warn(&format!("your latest build of {of} is {own}"));
         warn(&format!("a later one of another identity is {latest}"));
     } else {
         warn(&format!("the latest build of {of} is {latest}"));
     }
-    if shown.is_call() && !checkout.is_own_call(shown, identity) {
-        warn("this job has made no call, so the call that is shown is another job's");
-    }
-    Ok(FoundBuild { id: shown.id.clone(), call: checkout.call.filter(|call| call.id == shown.id) })
+    Ok(FoundBuild {
+        id: shown.id.clone(),
+        call: checkout.call.filter(|call| call.id == shown.id),
+        is_of_other_job: shown.is_call() && !is_own_call,
+    })
 }
 
 impl ListedBuild {

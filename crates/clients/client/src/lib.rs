@@ -58,7 +58,7 @@ pub use invitation::Invitation;
 pub use kernel::{boot_id, sysctl};
 pub use remote_cas::{LocalBlob, RemoteCas};
 pub use replay::{ImageCommand, ImageRunner};
-pub use run::any_git_listing;
+pub use run::{any_git_listing, record::record_usage_error};
 pub use server::{CLUSTER_FOLDER, ServerArgs};
 pub use tls::{TlsArgs, pem};
 pub use variables::{flag_of_variable, flags_from_variables};

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 
 use crate::{
     latest_build::FoundBuild, report, retry::RetryPolicy, server::ServerArgs,
-    stream_reader::StreamReader,
+    stream_reader::StreamReader, warn,
 };
 
 /// How long the events and rows of a build that has just ended are awaited.
@@ -60,7 +60,10 @@ pub(crate) async fn run(
 
 async fn of_target(server: ServerArgs, build: Option<&str>, label: &str) -> anyhow::Result<String> {
     let connection = server.or_inferred(build)?.connect().await?;
-    let FoundBuild { id, call } = report::find_build(&connection, build).await?;
+    let FoundBuild { id, call, is_of_other_job } = report::find_build(&connection, build).await?;
+    if is_of_other_job {
+        warn("this job has made no call, so the log is another job's");
+    }
     anyhow::ensure!(
         call.is_none_or(|call| call.is_accepted),
         "that call has not started, so it has no log; report says why"

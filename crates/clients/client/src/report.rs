@@ -19,6 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the report of a call that has failed here waits for the cluster's part.
 const OWN_FAILURE_WAIT: Duration = Duration::from_secs(10);
 
+/// It is a part of the report, because a job's summary does not show stderr.
+const OTHER_JOB_NOTE: &str = "**This job has made no call. The verdict below is another job's.**";
+
 /// The command line of `report`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
@@ -39,7 +42,8 @@ pub struct Args {
 /// If the node cannot be reached or refuses, or does not know the build when `--wait` is over.
 pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<String> {
     let connection = server.or_inferred(build.as_deref())?.connect().await?;
-    let FoundBuild { id, call } = find_build(&connection, build.as_deref()).await?;
+    let FoundBuild { id, call, is_of_other_job } =
+        find_build(&connection, build.as_deref()).await?;
     let fetch = async |wait| {
         let report = poll(&connection, &id, ".md", wait).await?;
         anyhow::Ok(report.unwrap_or_else(|so_far| so_far))
@@ -51,6 +55,7 @@ pub(crate) async fn run(Args { build, wait, server }: Args) -> anyhow::Result<St
             Ok(with_local_verdict(&call, &report))
         }
         Some(call) => Ok(with_local_verdict(&call, &fetch(wait).await?)),
+        None if is_of_other_job => Ok(format!("{OTHER_JOB_NOTE}\n\n{}", fetch(wait).await?)),
         None => fetch(wait).await,
     }
 }
@@ -91,9 +96,13 @@ pub(crate) async fn find_build(
         !typed.starts_with(['/', ':', '@']) || typed.starts_with("/i"),
         "{typed} is no build's id or link; the subcommand log takes a target"
     );
+    anyhow::ensure!(
+        !typed.starts_with("grpc://") && !typed.starts_with("grpcs://"),
+        "{typed} is no build's id or link; name a server with --server"
+    );
     let id = bbb_rows::build_id_in(typed);
     anyhow::ensure!(!id.is_empty(), "the id of the build is empty");
-    Ok(FoundBuild { id: id.to_owned(), call: None })
+    Ok(FoundBuild { id: id.to_owned(), ..FoundBuild::default() })
 }
 
 /// Fetches the page of a build whose path ends in `suffix`, until it is final. If it is not after

@@ -10,7 +10,9 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_client::{ClientCommand, CompletionsArgs, VERSION, flags_from_variables, print};
+use bbb_client::{
+    ClientCommand, CompletionsArgs, VERSION, flags_from_variables, print, record_usage_error,
+};
 use clap::{Args as _, CommandFactory as _, Parser};
 use tokio::runtime::Runtime;
 
@@ -46,9 +48,14 @@ fn run() -> anyhow::Result<()> {
         print(include_str!("short_help.txt"));
         return Ok(());
     }
-    let command = CommandLine::parse_from(
-        env::args_os().chain(worker_flags_from_environment().into_iter().map(Into::into)),
-    );
+    let words = env::args_os().chain(worker_flags_from_environment().into_iter().map(Into::into));
+    let command = CommandLine::try_parse_from(words).unwrap_or_else(|error| {
+        // Clap also returns the help as an error.
+        if error.use_stderr() {
+            record_usage_error(error.exit_code());
+        }
+        error.exit()
+    });
     let runtime = Runtime::new().context("cannot start the runtime")?;
     let result = match command {
         // `None`: without the Linux sandbox, `replay` has no runner for container images.

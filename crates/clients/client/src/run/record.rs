@@ -111,10 +111,30 @@ impl CallRecord {
 
     /// Notes the exit code of `run`, or its own failure.
     pub(super) fn end(&self, ended: &anyhow::Result<i32>) {
+        match ended {
+            Ok(code) => self.end_with(*code, String::new()),
+            Err(error) => self.end_with(OWN_FAILURE, format!("{error:#}")),
+        }
+    }
+
+    fn end_with(&self, exit_code: i32, failure: String) {
         let mut state = lock(&self.state);
-        state.call.exit_code = Some(*ended.as_ref().unwrap_or(&OWN_FAILURE));
-        state.call.failure = ended.as_ref().err().map(|it| format!("{it:#}")).unwrap_or_default();
+        state.call.exit_code = Some(exit_code);
+        state.call.failure = failure;
         state.update();
+    }
+}
+
+/// Notes that this process exits because its command line is invalid. If that is a `run`, `report`
+/// would otherwise show the call before it, which may have passed.
+pub fn record_usage_error(exit_code: i32) {
+    if env::args_os().nth(1).is_some_and(|word| word == "run")
+        && let Ok(Checkout { git_folder, .. }) = Checkout::here()
+    {
+        let record = CallRecord::new(&["…".to_owned()]);
+        record.begin(&git_folder, &Job::here(&git_folder));
+        // The parser's message may quote a secret.
+        record.end_with(exit_code, "its command line is invalid".to_owned());
     }
 }
 
