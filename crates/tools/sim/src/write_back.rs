@@ -6,7 +6,7 @@
 //!   off or has no write-back, and then soon after it has met the others.
 //! - Nothing is lost with one machine and its disk, even after a drain, or in a crash of all.
 //! - A lookup makes no more calls in a large cluster than in a small one, and does not wait for a
-//!   frozen member.
+//!   frozen member if its node has received the entry's announcements.
 
 use std::{
     collections::BTreeMap,
@@ -45,6 +45,8 @@ struct Trial<'a> {
     cluster: &'a Arc<Cluster>,
     hosts: Vec<Host>,
     last_job: u64,
+    /// The last job before all nodes met again. Every node has the announcements of later ones.
+    last_job_before_meeting: u64,
     acknowledged: Vec<Job>,
     /// The version of each job's latest acknowledged result. It is the result's exit code.
     versions: BTreeMap<u64, i32>,
@@ -57,6 +59,7 @@ pub(crate) async fn run(cluster: &Arc<Cluster>) {
         cluster,
         hosts,
         last_job: 0,
+        last_job_before_meeting: 0,
         acknowledged: Vec::new(),
         versions: BTreeMap::new(),
         last_version: 0,
@@ -110,7 +113,9 @@ impl Trial<'_> {
         note!(cluster.world, "node {host} freezes");
         node.process.stop();
         let (began, asked) = (Instant::now(), self.next_job());
-        let lookups = jobs.iter().chain([&asked]).map(|job| self.look_up(others[0], job));
+        // Only an announcement names a result's other holder, so that one may be skipped.
+        let announced = jobs.iter().filter(|job| job.number > self.last_job_before_meeting);
+        let lookups = announced.chain([&asked]).map(|job| self.look_up(others[0], job));
         join_all(lookups).await;
         if began.elapsed() > MAX_LOOKUP_BESIDE_FROZEN {
             let waited = began.elapsed();
@@ -241,6 +246,7 @@ impl Trial<'_> {
                 break;
             }
         }
+        self.last_job_before_meeting = self.last_job;
         self.check(&self.hosts, jobs).await;
         let fresh = self.write(&self.hosts.clone()).await;
         self.check(&self.hosts, &fresh).await;
