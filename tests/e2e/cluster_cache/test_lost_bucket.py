@@ -68,9 +68,9 @@ async def status_for(node: Node, token: str) -> int:
     return (await send(node, "GET", "/access/whoami", token=token))[0]
 
 
-async def store_result(node: Node, name: str, token: str = ADMIN) -> str:
+async def store_result(node: Node, name: str) -> str:
     path = f"/ac/{Action(name).digest.hash}"
-    assert (await send(node, "PUT", path, reapi.ActionResult(stdout_raw=name.encode()).SerializeToString(), token))[0] == 200
+    assert (await send(node, "PUT", path, reapi.ActionResult(stdout_raw=name.encode()).SerializeToString()))[0] == 200
     return path
 
 
@@ -97,16 +97,25 @@ async def test_it_serves_no_distrusted_result(cluster: Cluster, bucket: SlowBuck
     token = await command(healthy, "PUT", "/access/tokens?name=ci/leaked")
     await bucket.refuse(sick.name, 403)
     assert await status_for(sick, token) == 200
+    # Over gRPC, because HTTP names an action without its size, which only a recent copy of the bucket's index can tell.
+    leaked, admin = cluster.client(sick, token), cluster.client(sick, ADMIN)
+    one, two = Action("one"), Action("two")
+
+    async def hits() -> list[Action]:
+        return [action for action in (one, two) if await admin.look_up(action)]
+
     # Once the other node has uploaded its replica, the sick one would need the bucket for the result.
     async with bucket.refusing_packs():
-        results = [await store_result(sick, "one", token), await store_result(sick, "two")]
+        await leaked.store_result(one, {})
+        await admin.store_result(two, {})
+        assert await hits() == [one, two]
         for method, path, expected in [
-            ("PUT", "/distrust/writer?identity=ci/leaked", [404, 200]),
-            ("PUT", "/distrust", [404, 404]),
-            ("DELETE", "/distrust", [404, 200]),
+            ("PUT", "/distrust/writer?identity=ci/leaked", [two]),
+            ("PUT", "/distrust", []),
+            ("DELETE", "/distrust", [two]),
         ]:
             await command(healthy, method, path, b"now")
-            assert [(await sick.get(result))[0] for result in results] == expected, path
+            assert await hits() == expected, f"{method} {path}"
 
 
 @pytest.mark.release
