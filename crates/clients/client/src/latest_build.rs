@@ -90,7 +90,7 @@ pub(crate) struct FoundBuild {
     pub(crate) id: String,
     /// What this machine knows of it, if it is the latest call of this checkout.
     pub(crate) call: Option<LocalCall>,
-    /// Whether it is another job's call, because this job has made none.
+    /// Whether it is a call of another job or identity, because the caller has none in this job.
     pub(crate) is_of_other_job: bool,
 }
 
@@ -122,7 +122,7 @@ pub(crate) async fn find(connection: &Connection) -> anyhow::Result<FoundBuild> 
     }
     Ok(FoundBuild {
         id: shown.id.clone(),
-        call: checkout.call.filter(|call| call.id == shown.id),
+        call: checkout.local_record(shown).cloned(),
         is_of_other_job: shown.is_call() && !is_own_call,
     })
 }
@@ -227,14 +227,15 @@ impl Checkout {
     /// Those of the `listed` builds among which the latest is chosen, the earliest first.
     fn candidates(&self, listed: Vec<ListedBuild>, identity: &str) -> Vec<ListedBuild> {
         let local = self.call.as_ref();
-        let is_local = |build: &ListedBuild| local.is_some_and(|call| call.id == build.id);
         let ids = listed.iter().filter(|build| build.is_call()).map(|call| &call.id);
         let ids: HashSet<_> = ids.chain(local.map(|call| &call.id)).cloned().collect();
         let listed = listed.into_iter().filter(|it| it.is_call() || !ids.contains(&it.build_id));
         let (mut calls, mut others): (Vec<_>, Vec<_>) =
             listed.partition(|build| self.is_own_call(build, identity));
         others.retain(|build| self.has(build) && (build.names_origin() || build.is_of(identity)));
-        if let Some(call) = local.filter(|_| !calls.iter().any(is_local)) {
+        if let Some(call) =
+            local.filter(|_| !calls.iter().any(|it| self.local_record(it).is_some()))
+        {
             calls.push(ListedBuild {
                 id: call.id.clone(),
                 tool: CALL_TOOL.to_owned(),
@@ -245,7 +246,7 @@ impl Checkout {
         }
         let Some(last) = calls.last() else { return others };
         // Bazel dates its builds by this machine's clock, and the cluster dates calls by its own.
-        let end_ms = match local.filter(|_| is_local(last)) {
+        let end_ms = match self.local_record(last) {
             Some(call) => call.latest_ms,
             None => last.started_ms.saturating_add(last.duration_ms),
         };
@@ -255,8 +256,13 @@ impl Checkout {
         calls
     }
 
+    /// What this machine knows of `build`, if that is the latest call of this checkout.
+    fn local_record(&self, build: &ListedBuild) -> Option<&LocalCall> {
+        self.call.as_ref().filter(|call| call.id == build.id)
+    }
+
     fn is_own_call(&self, build: &ListedBuild, identity: &str) -> bool {
-        let is_local = self.call.as_ref().is_some_and(|call| call.id == build.id);
+        let is_local = self.local_record(build).is_some();
         // Anybody can name a job.
         build.is_call() && (is_local || build.group == self.job && build.is_of(identity))
     }

@@ -62,7 +62,7 @@ async fn of_target(server: ServerArgs, build: Option<&str>, label: &str) -> anyh
     let connection = server.or_inferred(build)?.connect().await?;
     let FoundBuild { id, call, is_of_other_job } = report::find_build(&connection, build).await?;
     if is_of_other_job {
-        warn("this job has made no call, so the log is another job's");
+        warn("found no call of yours in this job, so the log is of another job or identity");
     }
     anyhow::ensure!(
         call.is_none_or(|call| call.is_accepted),

@@ -20,7 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OWN_FAILURE_WAIT: Duration = Duration::from_secs(10);
 
 /// It is a part of the report, because a job's summary does not show stderr.
-const OTHER_JOB_NOTE: &str = "**This job has made no call. The verdict below is another job's.**";
+const OTHER_JOB_NOTE: &str =
+    "**No call of yours was found in this job. The verdict below is of another job or identity.**";
 
 /// The command line of `report`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
