@@ -67,7 +67,8 @@ async def test_report_shows_the_latest_call_of_its_own_job(node: Node, checkout:
     assert await verdict(other) == "Failed"
     other.environment["BBB_JOB"] = "without-a-call"
     report = (await command(other, "report")).stdout
-    assert report.startswith("**No call of yours was found in this job.") and ".**\n\n## Failed" in report, report
+    note = "**No call of yours was found in this job. The verdict below is of another job or identity.**"
+    assert report.startswith(f"{note}\n\n## Failed"), report
 
 
 @pytest.mark.parametrize("program", [BINARY, TRIAL / "bbb"], ids=["node", "bbb"])
