@@ -15,6 +15,7 @@
 
 mod bucket;
 mod cas;
+mod cluster_key;
 mod identity_check;
 mod index;
 pub mod inspection;
@@ -46,6 +47,7 @@ pub use bbb_bucket_packs::{
     Announcement, Announcer, BucketFindings, GUARANTEED_LIFETIME_WITH_LIMIT, SeriesPosition,
 };
 pub use bucket::Bucket;
+pub use cluster_key::stored_cluster_key;
 pub use maintenance::{Maintenance, MaintenanceError};
 pub use marks::{MarkError, NodeMark};
 pub use retention_finding::{RetentionFinding, RetentionKind};

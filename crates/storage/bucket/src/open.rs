@@ -20,7 +20,8 @@ use super::{Bucket, maintenance::upgrade_at_start, probe::probe};
 
 /// The top-level folders in which nodes write objects. In a `file://` bucket, only these are
 /// cleared of partial uploads.
-const FOLDERS: [&str; 6] = ["v1", "v2", "insight", "cold-tools", "access", "scheduler"];
+const FOLDERS: [&str; 7] =
+    ["v1", "v2", "insight", "cold-tools", "access", "scheduler", "cluster-key"];
 
 /// The object, below `meta`, whose write shows whether the server is full.
 const SPACE_PROBE: &str = "probe/space";

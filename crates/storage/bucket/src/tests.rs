@@ -1,6 +1,7 @@
 //! Tests of the bucket tier, and the helpers that the modules in `tests/` share.
 
 mod clouds;
+mod cluster_key;
 mod folders;
 mod packs;
 mod proxy;
@@ -56,6 +57,7 @@ async fn put(cas: &Arc<dyn Cas>, digest: Digest, bytes: &Bytes) {
 }
 
 async fn conforms(bucket: Arc<Bucket>) {
+    cluster_key::agrees(&bucket).await;
     conformance::cas(bucket.cas(&instance("one"))).await;
     conformance::action_cache(bucket.action_cache(&instance("one"))).await;
     let [one, other] = ["records", "records/b"].map(|name| bucket.records(&instance(name)));
