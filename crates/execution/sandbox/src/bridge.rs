@@ -35,7 +35,7 @@ pub(crate) const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
 
 pub(crate) const INTERFACE: &str = "eth0";
 
-const PROGRAM: &str = "slirp4netns";
+pub(crate) const PROGRAM: &str = "slirp4netns";
 
 /// The node never forks, so only a shell can give the program descriptors above 2.
 const PASS_SOCKET_SCRIPT: &str = r#"exec "$@" 3<&0 4<&0 </dev/null"#;

@@ -52,6 +52,7 @@ mod top_layer;
 
 pub(crate) use bridge::name_servers;
 pub use cgroup_helper::undelegated_service;
+pub(crate) use identity::ACTION_HOST_IDS;
 pub use oom::oom_group_file;
 pub(crate) use template::{RESOLV_CONF, account_files, root_only_paths};
 

@@ -45,6 +45,7 @@ mod init_socket;
 pub mod launcher;
 mod linux_sandbox;
 mod message;
+mod origin;
 mod process;
 mod session;
 mod setup_error;
@@ -59,6 +60,7 @@ pub use bbb_sandbox_api::*;
 pub use conceal::conceal_secrets;
 pub use launcher::{oom_group_file, undelegated_service};
 pub use linux_sandbox::{LinuxSandbox, start};
+pub use origin::{Origin, origin_of};
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 
 /// Host folders that actions see, read-only, where they exist. Those that are links stay links.

@@ -38,6 +38,9 @@ const INPUT_OWNER_ID: u32 = ACTION_HOST_ID + 1;
 /// The host ids of the users and groups 1 to 65,535 of an action that runs containers.
 pub(super) const SUBORDINATE_IDS: Range<u32> = 0x7001_0001..0x7002_0000;
 
+/// All host ids that the actions of a node of root can have.
+pub(crate) const ACTION_HOST_IDS: Range<u32> = ACTION_HOST_ID..SUBORDINATE_IDS.end;
+
 /// A kind of namespace: its flag for `unshare(2)`, and its name in `/proc/PID/ns`.
 pub(super) type NamespaceKind = (c_int, &'static str);
 
