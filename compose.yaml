@@ -1,5 +1,5 @@
 # A cluster to try on one machine, at 127.0.0.1:1234: docs/start/compose.md.
-# It asks for no credentials, and the keys below are public, so keep it on loopback.
+# It serves anyone, and the keys below are public, so keep it on loopback.
 name: buildbuildbuild
 
 x-s3-keys: &s3-keys
@@ -23,6 +23,8 @@ x-node: &node
   environment:
     <<: *s3-keys
     BBB_LISTEN: 0.0.0.0
+    # The balancer's port is published only on loopback.
+    BBB_ALLOW_ANYONE: "true"
     BBB_PUBLIC_URL: http://127.0.0.1:1234
     BBB_WORKER_SLOTS: 2
     # A node also starts where the host refuses its sandbox, as Ubuntu 24.04 does. `status` then says so.

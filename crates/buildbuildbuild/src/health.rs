@@ -83,7 +83,7 @@ pub(crate) struct NodeHealth {
     bucket_check_began: Option<watch::Sender<Instant>>,
     /// Since when the bucket fails reads, and not only writes.
     bucket_down_since: Arc<Mutex<Option<Instant>>>,
-    identities: Option<Arc<Identities>>,
+    identities: Arc<Identities>,
     /// What this node tells the other members about the machines and the webhook.
     alerts: watch::Sender<Arc<MemberAlerts>>,
     webhook: Option<Webhook>,
@@ -99,7 +99,7 @@ pub(crate) struct HealthSources {
     pub(crate) distrust: Arc<Distrust>,
     /// `None` if this node records no rows.
     pub(crate) rows: Option<RowArchive>,
-    pub(crate) identities: Option<Arc<Identities>>,
+    pub(crate) identities: Arc<Identities>,
 }
 
 impl NodeHealth {
@@ -316,7 +316,7 @@ impl NodeHealth {
 
     /// The hash of the policy file, which members gossip to detect differing policies.
     pub(crate) fn policy_fingerprint(&self) -> u64 {
-        self.identities.as_ref().map_or(policy::NO_POLICY, |it| it.policy_fingerprint())
+        self.identities.policy_fingerprint()
     }
 
     /// The observed cause, if this node has a finding of `kind`.

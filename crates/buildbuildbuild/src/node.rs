@@ -103,7 +103,7 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     health.watch_expiry(client_tls.clone(), &groups.services);
     let fitness = fitness::start(&stores, &components.scheduler, &health, &groups.services);
     let dependencies = components.dependencies(&settings, &stores, &health, fitness.as_ref());
-    let gate = dependencies.gate()?;
+    let gate = dependencies.gate();
     let NodeStores { bucket, membership, disk, tiers, .. } = &stores;
     let scheduler = &components.scheduler;
     let load = membership.as_ref().map(Membership::load).unwrap_or_default();
@@ -117,10 +117,11 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     )
     .await?;
     load_sources(&stores, scheduler, &health).spawn_sampler(load, &groups.gossip);
-    let port = dependencies.port(gate, web_ui_router, client_tls, &calls, groups);
-    let port = port.with_local_clients(runner_connections);
+    let port = dependencies.port(gate, bound, web_ui_router, client_tls, &calls, groups);
     // `_backlog` keeps the socket open until the exit, so late clients queue and are not refused.
     let (listener, _backlog) = socket.listen()?;
+    let loopback = settings.adds_loopback.then(|| listener::listen_on_loopback(bound.port()));
+    let port = port.with_local_clients(runner_connections).with_second_listener(loopback.flatten());
     let shutdown = Shutdown {
         groups,
         membership: membership.as_ref(),
@@ -202,7 +203,7 @@ fn start_health(
         scheduler: components.scheduler.clone(),
         distrust: Arc::clone(&stores.distrust),
         rows: stores.insight.compacted_archive(),
-        identities: stores.identities.clone(),
+        identities: Arc::clone(&stores.identities),
     };
     let health = NodeHealth::start(settings, sources, &groups.services)?;
     let tier = stores.membership.as_ref().map(|membership| Arc::clone(membership.tier()));

@@ -28,7 +28,7 @@ def test_tls(machine: Machine, tls: str, node: Block) -> None:
     assert machine.run("curl -sS https://HOST:1234/healthz").strip() == "ok"
 
 
-@runs("docs/how-to/secure.md", "node")
+@runs("docs/how-to/secure.md#readers-and-writers", "node")
 def test_readers_and_writers(machine: Machine, node: Block) -> None:
     machine.start(node.take())
     requests = [f"CI_SECRET {WRITE}", f"DEVELOPER_SECRET {WRITE}", "DEVELOPER_SECRET", "other"]

@@ -71,17 +71,19 @@ def test_secure_cluster(machine: Machine, s3: str, steps: Block, renew: Block) -
 
 
 @release
-@runs("docs/start/cluster.md#with-a-key-of-your-own", "node")
-def test_own_key(machine: Machine, s3: str, node: Block) -> None:
+@runs("docs/start/cluster.md#the-same-command-on-each-machine", "node")
+@runs("docs/how-to/secure.md#invite-others", "invite")
+def test_the_same_command(machine: Machine, s3: str, node: Block, invite: Block) -> None:
     first = machine.start(node.take())
     machine.environment |= another_node(machine, 1)
-    machine.start(node.take().splitlines()[-1])
+    machine.start(node.take())
     first.expect("Member joined")
-    secret = machine.read(f"{machine.home}/node.env").strip().rpartition("=")[2]
+    token = machine.run(invite.take()).partition("@")[0]
     for port in (1234, 1235):
         executor = f"--remote_executor=grpc://HOST:{port}"
-        assert "UNAUTHENTICATED" in machine.build(executor, "|| true")
-        assert "1 remote." in machine.build(executor, f"--remote_header=x-key={secret}")
+        assert "1 remote." in machine.build(executor)
+        assert "UNAUTHENTICATED" in machine.build(executor, "--remote_header=via=proxy", "|| true")
+        assert "1 remote." in machine.build(executor, "--remote_header=via=proxy", f"--remote_header=x-build-key={token}")
 
 
 @release

@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_sync::{lock, with_causes};
+use bbb_sync::{Backoff, lock, with_causes};
 use bbb_synced_list::{ObjectFolder, SyncedList};
 use object_store::ObjectStore;
 use tokio::{
@@ -48,8 +48,10 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const LIST_INTERVAL: Duration = Duration::from_mins(5);
 /// How long a request with an unknown token waits for a listing.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// How long a page waits for the sign-outs on a node that does not poll them in the background.
-const MAX_PAGE_WAIT: Duration = Duration::from_secs(2);
+/// How often the first listing is retried. The store itself does not retry, and a single fault must
+/// not keep a node from starting.
+const START_RETRIES: u32 = 8;
+const START_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
 /// The most messages about deleted entries that wait for `take_losses`.
 const MAX_LOSSES: usize = 1024;
 
@@ -67,8 +69,6 @@ pub(crate) struct AccessSnapshot {
 /// The stored entries, with an in-memory snapshot from which requests are answered.
 pub(crate) struct AccessStore {
     store: ObjectFolder,
-    /// A node without a policy file reads only the distrusted writers and the revocations.
-    has_tokens: bool,
     /// The time of the last listing, and the stamp that was read before it.
     last_listing: Mutex<Option<(Instant, Option<Vec<u8>>)>>,
     /// Stays locked from a request to the store until `snapshot` reflects its outcome, so that a
@@ -89,23 +89,24 @@ impl AccessStore {
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
     ) -> Result<Self, Error> {
-        let access_store = Self::new(store, disk, /* has_tokens */ true);
-        access_store.list().await?;
-        access_store.ensure_signing_key().await?;
+        let access_store = Self::new(store, disk);
+        let mut retries = 0;
+        while let Err(error) = access_store.list_if_changed().await {
+            if retries == START_RETRIES {
+                return Err(error);
+            }
+            sleep(START_BACKOFF.jittered(retries)).await;
+            retries += 1;
+        }
         Ok(access_store)
     }
 
     /// An empty copy. `disk` keeps copies of entries, if `store` is a bucket.
-    pub(crate) fn new(
-        store: Arc<dyn ObjectStore>,
-        disk: Option<Arc<dyn ObjectStore>>,
-        has_tokens: bool,
-    ) -> Self {
+    pub(crate) fn new(store: Arc<dyn ObjectStore>, disk: Option<Arc<dyn ObjectStore>>) -> Self {
         Self {
             store: ObjectFolder(Arc::clone(&store)),
-            has_tokens,
             last_listing: Mutex::default(),
-            objects: SyncedList::new(EntryRules { has_tokens }, store, disk).into(),
+            objects: SyncedList::new(EntryRules, store, disk).into(),
             snapshot: Mutex::default(),
             version: AtomicU64::new(0),
             last_poll: watch::Sender::new((Instant::now(), Ok(()))),
@@ -114,12 +115,12 @@ impl AccessStore {
         }
     }
 
-    async fn ensure_signing_key(&self) -> Result<(), Error> {
-        if self.has_tokens && self.snapshot().keys.is_empty() {
-            let name = format!("secret-{}.json", random_hex::<8>());
-            self.put(name, AccessEntry::Secret(random_hex::<32>())).await?;
-        }
-        Ok(())
+    /// Returns whether there is a key now. A failure is no error, so that a node starts on a full
+    /// bucket.
+    async fn ensure_signing_key(&self) -> bool {
+        let name = format!("secret-{}.json", random_hex::<8>());
+        !self.snapshot().keys.is_empty()
+            || self.put(name, AccessEntry::Secret(random_hex::<32>())).await.is_ok()
     }
 
     /// A lowercase message for each entry that was found deleted since the last call.
@@ -148,17 +149,6 @@ impl AccessStore {
                 tracing::warn!(%error, "Failed to read the stored tokens; keeping the known ones, so new tokens fail and revoked ones still work. Check access to the bucket");
             }
         }
-    }
-
-    /// Polls the store if that is due, on a node without [`Self::run`]. If the store does not
-    /// answer, the copy stays in force.
-    pub(crate) async fn poll_if_old(&self) {
-        if self.last_poll.borrow().0.elapsed() < CHECK_INTERVAL {
-            return;
-        }
-        let outcome = timeout(MAX_PAGE_WAIT, self.list_if_changed()).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(no_answer()));
-        self.last_poll.send_modify(|last| *last = (Instant::now(), outcome));
     }
 
     /// Waits until the copy has all that the store holds now. Needs [`Self::run`].
@@ -210,8 +200,8 @@ impl AccessStore {
             .is_none_or(|(at, known)| *known != stamp || at.elapsed() > LIST_INTERVAL);
         if is_due {
             self.list().await?;
-            self.ensure_signing_key().await?;
-            *lock(&self.last_listing) = Some((Instant::now(), stamp));
+            let is_done = self.ensure_signing_key().await;
+            *lock(&self.last_listing) = is_done.then(|| (Instant::now(), stamp));
         }
         Ok(())
     }
@@ -383,17 +373,10 @@ mod tests {
         }
         access_store.put(TokenHash::of("ci").object_name(), token("ci")).await.unwrap();
         access_store.list_if_changed().await.unwrap();
-        let without_policy = AccessStore::new(store.clone(), None, false);
-        without_policy.list().await.unwrap();
-        assert_eq!(without_policy.snapshot().tokens.len(), 0);
         let restarted = AccessStore::open(store, Some(disk.clone())).await.unwrap();
         assert_eq!((restarted.snapshot().tokens.len(), restarted.take_losses()), (1, vec![]));
         let without_bucket = AccessStore::open(Arc::new(disk.fork()), None).await.unwrap();
         assert_eq!(without_bucket.snapshot().tokens.len(), 0);
-
-        let without_policy = AccessStore::new(Arc::new(InMemory::new()), Some(disk.clone()), false);
-        without_policy.list().await.unwrap();
-        assert_eq!(without_policy.snapshot().distrusted.len(), 1);
 
         let restarted = AccessStore::open(emptied.clone(), Some(disk)).await.unwrap();
         let expected = [

@@ -84,12 +84,11 @@ impl fmt::Debug for Audit {
 mod tests {
     use bbb_row_archive::RowArchive;
     use bbb_rows::AnyRow;
-    use bbb_store::Instances;
     use futures::StreamExt as _;
     use object_store::{ObjectStore as _, memory::InMemory};
 
     use super::*;
-    use crate::{AccessRules, DistrustedWriters, Gate, Identity};
+    use crate::Identity;
 
     fn audit(recorder: Recorder, store: &Arc<InMemory>) -> Audit {
         let writer = RowWriter::new(RowArchive::new(store.clone()), Recorder::off(), 1 << 20);
@@ -106,20 +105,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn repeated_refusals_of_a_client_get_one_row_a_minute() {
         let (recorder, rows) = Recorder::new("", 1 << 20);
-        let instances = Arc::new(Instances::new(|_| unreachable!()));
-        let gate = Gate::for_clients(
-            "",
-            AccessRules::default(),
-            None,
-            DistrustedWriters::open(Arc::new(InMemory::new()), None).await.unwrap().sign_outs(),
-            audit(recorder, &Arc::default()),
-            instances,
-        );
-        let identity = Some(Identity::of_header("required", Rights::ALL).into());
+        let audit = audit(recorder, &Arc::default());
+        let identity = Some(Identity::fixed("header:required", Rights::ALL).into());
         let caller =
             Caller { identity, ..Caller::ANONYMOUS }.with_address("::ffff:127.0.0.1".parse().ok());
         for _ in 0..3 {
-            gate.audit().record_refusal(&caller, Rights::WORK, "main", "why");
+            audit.record_refusal(&caller, Rights::WORK, "main", "why");
             tokio::time::advance(Duration::from_secs(40)).await;
         }
         let [_, AnyRow::Audit(row)] = &rows.take()[..] else { panic!("not two rows") };

@@ -2,8 +2,7 @@
 //! links.
 //!
 //! A request is first compared with the headers that flags such as `--required_header` configure.
-//! With a policy file, `apply_policy` then checks its tokens and its certificate, and gives the
-//! caller an identity.
+//! `apply_policy` then checks its tokens and its certificate, and gives the caller an identity.
 //!
 //! Client certificates are verified earlier, in the port's TLS handshake. Times are in Unix
 //! seconds.
@@ -21,17 +20,16 @@ use bbb_digest::InstanceName;
 use bbb_reapi::TICKET_HEADER;
 use bbb_telemetry::Client;
 use http::{HeaderMap, header};
+use subtle::ConstantTimeEq as _;
 
 use crate::{
     Error,
     caller::{Caller, Credential, Interface, KnownHeader},
-    entries::TokenHash,
     header::RequiredHeader,
     identities::Identities,
-    identity::Identity,
-    rights::Rights,
-    rules::AccessRules,
-    sign_outs::SignOuts,
+    own_machine,
+    policy_file::{Tokenless, built_in::Proof},
+    rules::{AccessRules, PolicySource},
     signed_token::{SigningKey, TokenPurpose},
     ticket::Ticket,
     token_headers,
@@ -40,20 +38,16 @@ use crate::{
 /// The name of the cookie that holds a session's token.
 pub const SESSION_COOKIE: &str = "bbb_session";
 
-/// The token of all calls of `run` on a cluster without a policy file. Only this process knows it,
+/// The token of all calls of `run` whose callers have no name. Only this process knows it,
 /// so its worker takes it from here and not from the accepting node.
 pub static LOCAL_RUNNER_TOKEN: LazyLock<String> = LazyLock::new(crate::entries::new_token);
 
 /// Authenticates requests. The [`Gate`](crate::Gate) authorizes them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Authenticator {
     /// The headers of writers come first, so a request with several gets the most rights.
     secrets: Vec<SharedSecret>,
-    protects_web_ui: bool,
-    /// `None` without a policy file.
-    identities: Option<Arc<Identities>>,
-    /// `None` in a gate that serves no web UI.
-    sign_outs: Option<SignOuts>,
+    pub(crate) identities: Arc<Identities>,
 }
 
 /// A configured header, and the key that signs the tokens of those who know its value.
@@ -61,45 +55,33 @@ struct SharedSecret {
     id: KnownHeader,
     header: RequiredHeader,
     key: SigningKey,
-    /// The identity of callers who send this header, on a node with a policy file.
-    identity: Arc<Identity>,
 }
 
 impl Authenticator {
-    /// Accepts the headers of `rules`.
-    pub fn new(rules: &AccessRules) -> Self {
-        let writers = (0..).map(KnownHeader::Writer).zip(&rules.writers);
-        let readers = (0..).map(KnownHeader::Reader).zip(&rules.readers);
+    /// Knows only the flags in `rules`, and no stored token.
+    pub fn of_flags(rules: AccessRules) -> Self {
+        Self::new(Identities::of_flags(rules))
+    }
+
+    pub(crate) fn new(identities: Arc<Identities>) -> Self {
+        let writers = (0..).map(KnownHeader::Writer).zip(&identities.settings.writers);
+        let readers = (0..).map(KnownHeader::Reader).zip(&identities.settings.readers);
         let secrets = writers.chain(readers).map(|(id, header)| SharedSecret {
             id,
             header: header.clone(),
             key: SigningKey::derive(header.value()),
-            identity: Arc::new(match id {
-                KnownHeader::Writer(_) => Identity::of_header("required", Rights::ALL),
-                KnownHeader::Reader(_) => Identity::of_header("read_only", Rights::READER),
-            }),
         });
-        Self {
-            secrets: secrets.collect(),
-            protects_web_ui: rules.protects_web_ui(),
-            identities: None,
-            sign_outs: None,
-        }
+        Self { secrets: secrets.collect(), identities }
     }
 
-    /// Also accepts the credentials that `identities` knows, and gives every caller an identity.
-    pub(crate) fn with_identities(self, identities: Arc<Identities>) -> Self {
-        Self { identities: Some(identities), ..self }
+    /// Where the rules come from.
+    pub fn source(&self) -> PolicySource {
+        self.identities.source()
     }
 
-    /// Refuses the session cookies in `sign_outs`, and adds to them.
-    pub(crate) fn with_sign_outs(self, sign_outs: SignOuts) -> Self {
-        Self { sign_outs: Some(sign_outs), ..self }
-    }
-
-    /// The tokens, people and issuers of the policy file, if there is one.
+    /// The tokens, people and issuers. `None` if the flags alone decide, so that there are none.
     pub fn identities(&self) -> Option<&Arc<Identities>> {
-        self.identities.as_ref()
+        (self.source() != PolicySource::Flags).then_some(&self.identities)
     }
 
     /// Authenticates a request to the API. Cookies do not count there. For clients that know only a
@@ -107,35 +89,26 @@ impl Authenticator {
     /// basic authentication.
     ///
     /// # Errors
-    /// Only with a policy file: if a token or the certificate is not valid, or cannot be verified
+    /// If a token or the certificate is not valid, or cannot be verified
     /// because its issuer or the token store does not answer.
     pub async fn authenticate(
         &self,
         headers: &HeaderMap,
         client: &Client,
     ) -> Result<Caller, Error> {
-        let mut caller = self.api_caller(headers, client.certificate_name.clone());
-        if caller.credential == Credential::None
-            && let Some(credential) = sent_as_token(&self.secrets, headers)
-        {
-            caller.credential = credential;
-        }
-        if self.identities.is_none()
-            && caller.credential == Credential::None
-            && is_of_runner(headers)
-        {
-            caller.credential = Credential::Runner;
-        }
-        let mut caller =
-            self.apply_policy(caller.with_address(client.address), headers, client).await?;
+        let credential = sent_header(&self.secrets, headers)
+            .or_else(|| sent_as_token(&self.secrets, headers))
+            .unwrap_or(Credential::None);
+        let caller = Caller::new(Interface::Api, credential).with_address(client.address);
+        let mut caller = self.apply_policy(caller, headers, client).await?;
         if let Some(text) = headers.get(TICKET_HEADER) {
             caller.ticket = Some(Arc::new(self.valid_ticket(&caller, text.as_bytes())?));
         }
         Ok(caller)
     }
 
-    /// The token for a call of `run` by `caller`, who has sent `headers`. It is empty without a
-    /// policy file, and `None` if none can be made now.
+    /// The token for a call of `run` by `caller`, who has sent `headers`. It is empty for a
+    /// caller without a name, and `None` if none can be made now.
     pub async fn call_token(
         &self,
         (caller, client): (&Caller, &Client),
@@ -143,17 +116,19 @@ impl Authenticator {
         instance: &InstanceName,
         lifetime: Duration,
     ) -> Option<String> {
-        let Some(identities) = &self.identities else { return Some(String::new()) };
-        let chosen = self.chosen_token(identities, headers, client).await.ok()?;
+        if caller.name().is_empty() {
+            return Some(String::new());
+        }
+        let chosen = self.chosen_token(headers).await.ok()?;
         let header = chosen.or_else(|| token_headers::fallback_value(headers));
-        identities.call_token((caller, client), header, instance, lifetime)
+        self.identities.call_token((caller, client), header, instance, lifetime)
     }
 
     /// Verifies the ticket with which an external worker proves that it holds a lease.
     fn valid_ticket(&self, caller: &Caller, text: &[u8]) -> Result<Ticket, Error> {
         let worker = caller.identity().filter(|identity| identity.work_rule().is_some());
-        let ticket = (self.identities.as_ref().zip(worker))
-            .and_then(|(identities, worker)| Ticket::verify(identities, worker, text))
+        let ticket = worker
+            .and_then(|worker| Ticket::verify(&self.identities, worker, text))
             .ok_or_else(|| Error::invalid("the ticket is not that of a lease of this worker"))?;
         if ticket.is_expired_for(Duration::ZERO) {
             return Err(Error::invalid(
@@ -173,14 +148,8 @@ impl Authenticator {
         client: &Client,
         now: u64,
     ) -> Result<Caller, Error> {
-        if let (None, Some(sign_outs)) = (&self.identities, &self.sign_outs)
-            && matches!(self.web_ui_caller(headers, now).credential, Credential::Session(_))
-        {
-            // Without a policy file, no task keeps the list current.
-            sign_outs.0.poll_if_old().await;
-        }
         let caller = self.web_ui_caller(headers, now).with_address(client.address);
-        if let Some(identities) = &self.identities
+        if let Some(identities) = self.identities()
             && caller.credential == Credential::None
             && let Some(cookie) = cookies(headers, SESSION_COOKIE).next()
             && let Some(visitor) = self.token_session(cookie, now).await
@@ -191,31 +160,58 @@ impl Authenticator {
         self.apply_policy(caller, headers, client).await
     }
 
-    /// Gives `caller` its identity, if there is a policy file. A token takes precedence over a
-    /// configured header.
+    /// Gives `caller` its identity. A token takes precedence over all else, and an invalid token is
+    /// an error.
     async fn apply_policy(
         &self,
-        caller: Caller,
+        mut caller: Caller,
         headers: &HeaderMap,
         client: &Client,
     ) -> Result<Caller, Error> {
-        let Some(identities) = &self.identities else { return Ok(caller) };
-        identities.check_certificate(client)?;
-        let token = match caller.credential {
+        self.identities.check_certificate(client)?;
+        let proof = self.proof(&caller, headers, client);
+        let has_file = self.source() == PolicySource::File;
+        let token = match (caller.credential, proof) {
             // A signed-in browser's tokens are ignored, because a proxy in front of the web UI may
             // add one of its own.
-            Credential::Session(_) => None,
-            _ => self.chosen_token(identities, headers, client).await?,
+            (Credential::Session(_), _) | (_, Proof::Runner) => None,
+            // Without a policy file, values that are no tokens are ignored: some tools always send
+            // one.
+            (Credential::None, _) if has_file => {
+                self.chosen_token(headers).await?.or_else(|| token_headers::fallback_value(headers))
+            }
+            _ => self.chosen_token(headers).await?,
         };
-        if let (None, Credential::Header(id) | Credential::Session(id)) = (token, caller.credential)
-        {
-            let secret = self.secrets.iter().find(|secret| secret.id == id);
-            return Ok(Caller { identity: secret.map(|it| Arc::clone(&it.identity)), ..caller });
+        if let Some(token) = token {
+            let identity = Some(self.identities.identify(token).await?);
+            return Ok(Caller { credential: Credential::Token, identity, ..caller });
         }
-        let (credential, identity) = identities
-            .identify(token.or_else(|| token_headers::fallback_value(headers)), client)
-            .await?;
-        Ok(Caller { credential, identity: Some(identity), ..caller })
+        let certificate = client.certificate_name.clone();
+        if has_file && certificate.is_some() && caller.credential == Credential::None {
+            caller.credential = Credential::Certificate;
+        }
+        let tokenless = Tokenless { proof, interface: caller.interface, certificate };
+        let identity = Some(self.identities.identify_tokenless(tokenless)?);
+        Ok(Caller { identity, is_own_machine: proof == Proof::OwnMachine, ..caller })
+    }
+
+    /// What `caller` has shown besides tokens and a certificate.
+    fn proof(&self, caller: &Caller, headers: &HeaderMap, client: &Client) -> Proof {
+        if let Credential::Header(id) | Credential::Session(id) = caller.credential {
+            return proof_of(id);
+        }
+        // The web UI checks the host name itself, because it knows `--public_url`.
+        let is_api = caller.interface == Interface::Api;
+        if is_api && self.source() != PolicySource::File && is_of_runner(headers) {
+            Proof::Runner
+        } else if self.source() == PolicySource::Default
+            && own_machine::is_direct(headers, client)
+            && !(is_api && own_machine::may_be_of_web_site(headers))
+        {
+            Proof::OwnMachine
+        } else {
+            Proof::Nothing
+        }
     }
 
     /// The name of the header that setup instructions and errors mention, if any header is
@@ -228,16 +224,6 @@ impl Authenticator {
     /// sign-in.
     pub fn sign_in_header_name(&self) -> Option<&str> {
         self.web_ui_secrets().first().map(|secret| secret.header.name())
-    }
-
-    /// The sender of a request to the API, by the flags alone. Does not allocate.
-    pub(crate) fn api_caller(
-        &self,
-        headers: &HeaderMap,
-        certificate_name: Option<Arc<str>>,
-    ) -> Caller {
-        let credential = sent_header(&self.secrets, headers).unwrap_or(Credential::None);
-        Caller { certificate_name, ..Caller::new(Interface::Api, credential) }
     }
 
     /// The sender of a request for a page, by the flags alone.
@@ -260,7 +246,7 @@ impl Authenticator {
         let is_signed_by_cluster =
             |all: &Arc<Identities>| all.accepts(token, TokenPurpose::Build(build), now);
         let is_valid = self.web_ui_secrets().iter().any(accepts)
-            || self.identities.as_ref().is_some_and(is_signed_by_cluster);
+            || self.identities().is_some_and(is_signed_by_cluster);
         is_valid.then(|| web_ui_caller_with(Credential::ShareLink))
     }
 
@@ -276,15 +262,17 @@ impl Authenticator {
     }
 
     /// The token of a share link for `build`, signed with the header value that `caller` knows, or
-    /// else with the cluster's secret. `None` if the caller needed no credential.
+    /// else with the cluster's secret. `None` if others can open the pages as the caller does.
     pub fn share_link_token(&self, caller: &Caller, build: &str, expires: u64) -> Option<String> {
         let id = match caller.credential {
             Credential::Header(id) | Credential::Session(id) => id,
-            Credential::Token | Credential::TokenSession(_) | Credential::Certificate => {
-                return self.identities.as_ref()?.sign(TokenPurpose::Build(build), expires);
-            }
-            Credential::None | Credential::ShareLink | Credential::Runner | Credential::Node => {
-                return None;
+            Credential::None if !caller.is_own_machine => return None,
+            Credential::ShareLink | Credential::Node => return None,
+            Credential::None
+            | Credential::Token
+            | Credential::TokenSession(_)
+            | Credential::Certificate => {
+                return self.identities.sign(TokenPurpose::Build(build), expires);
             }
         };
         let secret = self.web_ui_secrets().iter().find(|secret| secret.id == id)?;
@@ -293,7 +281,14 @@ impl Authenticator {
 
     /// The secrets that the web UI accepts: none if it needs no sign-in.
     fn web_ui_secrets(&self) -> &[SharedSecret] {
-        if self.protects_web_ui { &self.secrets } else { &[] }
+        if self.identities.settings.open_pages { &[] } else { &self.secrets }
+    }
+}
+
+impl SharedSecret {
+    /// The identity of its holders.
+    fn identity(&self) -> &'static str {
+        proof_of(self.id).identity().unwrap_or_default()
     }
 }
 
@@ -325,10 +320,17 @@ fn sent_as_token(secrets: &[SharedSecret], headers: &HeaderMap) -> Option<Creden
     Some(Credential::Header(secrets.iter().find(|it| it.header.has_value(&token))?.id))
 }
 
-/// Hashes are compared, so that the time says nothing about the token.
+const fn proof_of(header: KnownHeader) -> Proof {
+    match header {
+        KnownHeader::Writer(_) => Proof::RequiredHeader,
+        KnownHeader::Reader(_) => Proof::ReadOnlyHeader,
+    }
+}
+
 fn is_of_runner(headers: &HeaderMap) -> bool {
-    let token = token_headers::fallback_value(headers).and_then(token_headers::token);
-    token.is_some_and(|token| TokenHash::of(&token) == TokenHash::of(&LOCAL_RUNNER_TOKEN))
+    let value = headers.get(header::AUTHORIZATION);
+    let token = value.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
+    token.is_some_and(|token| token.ct_eq(LOCAL_RUNNER_TOKEN.as_bytes()).into())
 }
 
 fn web_ui_caller_with(credential: Credential) -> Caller {
@@ -345,7 +347,7 @@ mod tests {
     }
 
     fn accepting(values: &[&str]) -> Authenticator {
-        Authenticator::new(&rules(values))
+        Authenticator::of_flags(rules(values))
     }
 
     fn session(token: &str) -> HeaderMap {
@@ -373,11 +375,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_session_does_not_open_the_api_and_a_share_link_makes_no_other() {
+    #[tokio::test]
+    async fn a_session_does_not_open_the_api_and_a_share_link_makes_no_other() {
         let authenticator = accepting(&["secret"]);
         let cookie = session(&authenticator.sign_in("secret", 9).unwrap());
-        assert_eq!(authenticator.api_caller(&cookie, None), Caller::ANONYMOUS);
+        let caller = authenticator.authenticate(&cookie, &Client::default()).await.unwrap();
+        assert_eq!(caller.identity().unwrap().rights_anywhere(), crate::Rights::NONE);
         let link = authenticator
             .share_link_token(&authenticator.web_ui_caller(&cookie, 1), "one", 9)
             .unwrap();
@@ -388,7 +391,7 @@ mod tests {
 
     #[test]
     fn open_pages_have_no_sign_in_and_no_tokens() {
-        let open = Authenticator::new(&AccessRules { open_pages: true, ..rules(&["secret"]) });
+        let open = Authenticator::of_flags(AccessRules { open_pages: true, ..rules(&["secret"]) });
         assert_eq!((open.header_name(), open.sign_in_header_name()), (Some("x-key"), None));
         let headers = HeaderMap::from_iter([("x-key".parse().unwrap(), "secret".parse().unwrap())]);
         assert_eq!(open.share_link_token(&open.web_ui_caller(&headers, 1), "one", 9), None);

@@ -16,15 +16,16 @@ use crate::{
 pub struct Caller {
     pub(crate) interface: Interface,
     pub(crate) credential: Credential,
-    pub(crate) certificate_name: Option<Arc<str>>,
-    /// `None` without a policy file, and for a credential that is not valid.
+    /// Whether it has its rights by being on the node's own machine.
+    pub(crate) is_own_machine: bool,
+    /// `None` for a node, a share link, and a credential that is not valid.
     pub(crate) identity: Option<Arc<Identity>>,
     pub(crate) address: Option<IpAddr>,
     pub(crate) ticket: Option<Arc<Ticket>>,
 }
 
 /// Where a request arrived.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Interface {
     /// The gRPC services and the routes for operators.
     Api,
@@ -41,19 +42,16 @@ pub enum Credential {
     Header(KnownHeader),
     /// The cookie of a browser whose user signed in with the value of this header.
     Session(KnownHeader),
-    /// A token of the cluster or of an issuer. Needs a policy file, as do the next two.
+    /// A token of the cluster or of an issuer.
     Token,
     /// The cookie of a browser whose user signed in with this token, or got this session from an
     /// issuer.
     TokenSession(TokenHash),
-    /// A client certificate alone.
+    /// A client certificate alone, on a node with a policy file.
     Certificate,
     /// The token of a share link. The web UI shows this caller only the one build that the link
     /// names.
     ShareLink,
-    /// The token with which a node without a policy file passes on the requests of a command in one
-    /// of its runners.
-    Runner,
     /// The certificate of another node of the cluster.
     Node,
 }
@@ -79,7 +77,7 @@ impl Caller {
         Self {
             interface,
             credential,
-            certificate_name: None,
+            is_own_machine: false,
             identity: None,
             address: None,
             ticket: None,
@@ -102,12 +100,12 @@ impl Caller {
         self.credential
     }
 
-    /// The common name of the verified certificate of an API client.
-    pub fn certificate_name(&self) -> Option<&str> {
-        self.certificate_name.as_deref()
+    /// Whether it has its rights by being on the node's own machine.
+    pub fn is_own_machine(&self) -> bool {
+        self.is_own_machine
     }
 
-    /// The verified identity. `None` without a policy file.
+    /// The verified identity.
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_deref()
     }
@@ -117,7 +115,7 @@ impl Caller {
         self.ticket.is_some()
     }
 
-    /// The name of its identity; empty if it has none.
+    /// The name of its identity, which may be empty.
     pub fn name(&self) -> &str {
         self.identity().map_or("", |identity| identity.name())
     }

@@ -8,19 +8,21 @@ use bbb_store::{
     ActionCache, ActionResult, Cas, Error, Instances, Provenance, Result, Scoped, Stores,
     WithOffline,
 };
+use bbb_telemetry::Client;
+use http::HeaderMap;
 
 use crate::{
     audit::Audit,
     authenticator::Authenticator,
-    caller::{Caller, Credential, Interface, KnownHeader},
+    caller::Caller,
     identities::Identities,
     leased::InputsCache,
+    own_machine,
     policy::{ByIdentity, NodesOnly, Policy},
     read_only::read_only,
     removals::{Removals, WithoutRemoved},
     rights::Rights,
-    rules::AccessRules,
-    sign_outs::SignOuts,
+    rules::{AccessRules, PolicySource},
 };
 
 /// Holds the stores of all instances, and gives each caller what the [`Policy`] allows. Clones
@@ -47,35 +49,25 @@ struct GateState {
 }
 
 impl Gate {
-    /// Guards `instances` as the access flags say.
+    /// Guards `instances` by the flags in `rules` alone.
     pub fn new(rules: AccessRules, instances: Arc<Instances>) -> Self {
-        Self::with_policy(Authenticator::new(&rules), rules, instances)
+        Self::with_policy(Authenticator::of_flags(rules), ByIdentity, instances)
     }
 
-    /// Guards `instances` for the clients of the node named `node`. With `identities`, the policy
-    /// file decides, and the headers of `rules` keep their rights too. Without it, `rules` alone
-    /// decide.
+    /// Guards `instances` for the clients of the node named `node`.
     pub fn for_clients(
         node: &str,
-        rules: AccessRules,
-        identities: Option<Arc<Identities>>,
-        sign_outs: SignOuts,
+        identities: Arc<Identities>,
         audit: Audit,
         instances: Arc<Instances>,
     ) -> Self {
-        let authenticator = Authenticator::new(&rules).with_sign_outs(sign_outs);
-        let state = match identities {
-            Some(identities) => {
-                GateState::new(authenticator.with_identities(identities), ByIdentity, instances)
-            }
-            None => GateState::new(authenticator, rules, instances),
-        };
+        let state = GateState::new(Authenticator::new(identities), ByIdentity, instances);
         Self(Arc::new(GateState { audit, node: Some(node.to_owned()), ..state }))
     }
 
     /// Opens `instances` to other nodes and to nobody else.
     pub fn for_nodes(instances: Arc<Instances>) -> Self {
-        Self::with_policy(Authenticator::default(), NodesOnly, instances)
+        Self::with_policy(Authenticator::of_flags(AccessRules::default()), NodesOnly, instances)
     }
 
     /// Guards `instances` with any policy.
@@ -95,6 +87,22 @@ impl Gate {
     /// The policy, for decisions that are made before an instance is known.
     pub fn policy(&self) -> &dyn Policy {
         &*self.0.policy
+    }
+
+    /// Whether the sender of a request must show a credential to write. Setup instructions then
+    /// name one.
+    pub fn needs_credential(&self, headers: &HeaderMap, client: &Client) -> bool {
+        let settings = &self.authenticator().identities.settings;
+        match settings.source() {
+            PolicySource::Default => !own_machine::is_direct(headers, client),
+            PolicySource::Flags => !settings.writers.is_empty(),
+            PolicySource::File => true,
+        }
+    }
+
+    /// Whether external workers may attach, so that a node without slots runs actions.
+    pub fn expects_workers(&self) -> bool {
+        self.authenticator().identities().is_some_and(|it| it.expects_workers())
     }
 
     /// Records administration and refusals.
@@ -238,7 +246,7 @@ impl Gate {
     }
 
     /// Whether `caller` may be led to the files and the output of a private action, which the
-    /// identity `owner` has submitted in `scope`. Without a policy file, all who may execute are
+    /// identity `owner` has submitted in `scope`. All callers without a name who may execute are
     /// one identity.
     pub fn shows_private(
         &self,
@@ -247,27 +255,14 @@ impl Gate {
         (owner, scope): (&str, &str),
     ) -> bool {
         let rights = self.0.policy.rights(caller, instance);
-        let may_be_owner = match caller.interface() {
-            _ if caller.identity().is_some() => true,
-            Interface::Api => rights.allows_any(Rights::EXECUTE),
-            Interface::WebUi => self.is_administrator(caller),
-        };
+        let may_be_owner = !caller.name().is_empty() || rights.allows_any(Rights::EXECUTE);
         rights.allows_any(Rights::ADMIN)
             || may_be_owner && (caller.name(), caller.scope_name(instance)) == (owner, scope)
     }
 
     /// Whether a visitor of the web UI administers all instances.
     pub fn is_administrator(&self, visitor: &Caller) -> bool {
-        match visitor.credential() {
-            _ if visitor.identity().is_some() => {
-                self.0.policy.rights_everywhere(visitor).allows_any(Rights::ADMIN)
-            }
-            // Without a policy file, the web UI gives all its visitors the same rights.
-            Credential::Header(header) | Credential::Session(header) => {
-                matches!(header, KnownHeader::Writer(_))
-            }
-            _ => self.0.policy.is_open(),
-        }
+        self.0.policy.rights_everywhere(visitor).allows_any(Rights::ADMIN)
     }
 
     /// Returns the rights of `caller` in `instance`. A service calls this before it hands a request
@@ -286,13 +281,13 @@ impl Gate {
             return Ok(rights);
         }
         let name = instance.as_str();
-        let reason = match caller.identity() {
+        let reason = match caller.identity().filter(|identity| !identity.name().is_empty()) {
             Some(identity) => {
                 let source = match identity.grant(name).map(|grant| (grant.line, grant.rights)) {
                     Some((Some(line), rights)) => {
                         format!("the rule at line {line} of the policy grants {rights}")
                     }
-                    Some((None, rights)) => format!("its header grants {rights}"),
+                    Some((None, rights)) => format!("a built-in rule grants {rights}"),
                     None => "no rule of the policy gives it rights there".to_owned(),
                 };
                 let needed = needed.joined(" or ");
@@ -339,7 +334,6 @@ mod tests {
         Blob, Namespace, ReadOptions, Record, Source, TreeCache, Trees, conformance::MemoryRecords,
     };
     use futures::{StreamExt as _, executor::block_on, stream};
-    use http::HeaderMap;
 
     use super::*;
 
@@ -401,7 +395,8 @@ mod tests {
         let gate = Gate::new(rules, sinks());
         let callers = ["write", "read", "wrong"].map(|value| {
             let header = ("x-key".parse().unwrap(), value.parse().unwrap());
-            gate.authenticator().api_caller(&HeaderMap::from_iter([header]), None)
+            let (headers, client) = (HeaderMap::from_iter([header]), Default::default());
+            block_on(gate.authenticator().authenticate(&headers, &client)).unwrap()
         });
         (gate, callers)
     }

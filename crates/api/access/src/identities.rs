@@ -1,4 +1,4 @@
-//! [`Identities`]: verifies credentials on a node with `--policy`, and keeps the policy file, the
+//! [`Identities`]: verifies credentials, and keeps the policy file, the
 //! stored tokens and the issuers' keys current.
 //!
 //! A credential is verified once and then cached, so a request costs only lookups in a hash table.
@@ -19,7 +19,7 @@ pub(crate) mod tokens;
 use std::{
     collections::HashMap,
     fmt,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -33,7 +33,7 @@ use bbb_rows::AuditEvent;
 use bbb_sync::lock;
 use bbb_telemetry::Client;
 use futures::future::join_all;
-use object_store::ObjectStore;
+use object_store::{ObjectStore, memory::InMemory};
 use quick_cache::sync::Cache;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -42,10 +42,12 @@ use crate::{
     Error,
     access_store::AccessStore,
     audit::Audit,
-    caller::{Caller, Credential},
+    caller::Caller,
     entries::{TOKEN_PREFIX, TokenHash, now},
     identity::Identity,
-    policy_file::{PolicyFile, Subject},
+    policy_file::{PolicyFile, Subject, Tokenless},
+    rules::{AccessRules, PolicySource},
+    sign_outs::SignOuts,
     token_headers,
     writers::DistrustedWriters,
 };
@@ -65,6 +67,7 @@ const REVERIFY_AFTER_SECONDS: u64 = 60;
 
 /// The identities of a cluster, as this node knows them.
 pub struct Identities {
+    pub(crate) settings: AccessRules,
     policy: Mutex<Arc<PolicyFile>>,
     /// Grows after each change of `policy`.
     policy_version: AtomicU64,
@@ -76,9 +79,8 @@ pub struct Identities {
     issuers: Mutex<HashMap<String, Arc<Issuer>>>,
     /// Verified tokens, by header value.
     by_header: Cache<Box<[u8]>, CachedIdentity>,
-    /// The identities of clients without a token, by certificate name. `None` is the anonymous
-    /// client.
-    by_certificate: Cache<Option<Arc<str>>, CachedIdentity>,
+    /// The identities of clients without a token.
+    tokenless: Cache<Tokenless, CachedIdentity>,
     /// When each expired named token was last presented to this node. Has only stored tokens.
     presented_expired: Mutex<HashMap<TokenHash, u64>>,
     audit: Audit,
@@ -94,38 +96,40 @@ struct CachedIdentity {
 }
 
 impl Identities {
-    /// Reads the policy file at `path` and the entries in `store`, and keeps both current in
-    /// `tasks`. If `store` is a bucket, `disk` keeps copies of the entries whose loss matters.
+    /// Reads the policy file of `settings`, if any, and the entries in `store`, and keeps both
+    /// current in `tasks`. If `store` is a bucket, `disk` keeps copies of the entries whose loss
+    /// matters.
     ///
     /// # Errors
     /// If the file is wrong or either cannot be read.
     pub async fn start(
-        path: PathBuf,
+        settings: AccessRules,
         store: Arc<dyn ObjectStore>,
         disk: Option<Arc<dyn ObjectStore>>,
         audit: Audit,
         tasks: &TaskGroup,
     ) -> Result<Arc<Self>, Error> {
-        let bytes = read(&path).await;
-        let policy = parse(&path, &bytes).map_err(Error::Invalid)?;
-        let identities = Arc::new(Self {
-            policy: Mutex::new(Arc::new(policy)),
-            policy_version: AtomicU64::new(0),
-            refusal: Mutex::default(),
-            access_store: Arc::new(AccessStore::open(store, disk).await?),
-            issuers: Mutex::default(),
-            by_header: Cache::new(MAX_CACHED_IDENTITIES),
-            by_certificate: Cache::new(MAX_CACHED_IDENTITIES),
-            presented_expired: Mutex::default(),
-            audit,
-        });
+        let (policy, file) = match &settings.policy {
+            Some(path) => {
+                let bytes = read(path).await;
+                let policy = parse(path, &bytes).map_err(Error::Invalid)?;
+                (policy.with_flags(&settings), Some((path.clone(), bytes)))
+            }
+            None => (PolicyFile::built_in(&settings), None),
+        };
+        let identities = Self::new(settings, policy, AccessStore::open(store, disk).await?, audit);
         let this = Arc::clone(&identities);
         let stop = tasks.stop();
         tasks.spawn("identities", async move {
+            let follow_file = async {
+                if let Some((path, bytes)) = file {
+                    let reloading = this.reload_policy_on_change(&path, bytes);
+                    tokio::join!(reloading, this.refresh_issuer_keys());
+                }
+            };
             let all = async {
                 tokio::join!(
-                    this.reload_policy_on_change(&path, bytes),
-                    this.refresh_issuer_keys(),
+                    follow_file,
                     this.access_store.run(),
                     this.access_store.delete_expired_periodically()
                 )
@@ -135,12 +139,49 @@ impl Identities {
         Ok(identities)
     }
 
-    /// The distrusted writers, which stay current.
-    pub fn writers(&self) -> DistrustedWriters {
-        DistrustedWriters::refreshed_in_background(Arc::clone(&self.access_store))
+    /// The identities of the flags alone, without any stored entry.
+    pub(crate) fn of_flags(settings: AccessRules) -> Arc<Self> {
+        let policy = PolicyFile::built_in(&settings);
+        let access_store = AccessStore::new(Arc::new(InMemory::new()), None);
+        Self::new(settings, policy, access_store, Audit::default())
     }
 
-    /// A number other than 0 that is equal on nodes whose policies in force have the same content.
+    fn new(
+        settings: AccessRules,
+        policy: PolicyFile,
+        access_store: AccessStore,
+        audit: Audit,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            settings,
+            policy: Mutex::new(Arc::new(policy)),
+            policy_version: AtomicU64::new(0),
+            refusal: Mutex::default(),
+            access_store: Arc::new(access_store),
+            issuers: Mutex::default(),
+            by_header: Cache::new(MAX_CACHED_IDENTITIES),
+            tokenless: Cache::new(MAX_CACHED_IDENTITIES),
+            presented_expired: Mutex::default(),
+            audit,
+        })
+    }
+
+    /// Where the rules come from.
+    pub fn source(&self) -> PolicySource {
+        self.settings.source()
+    }
+
+    /// The distrusted writers, which stay current.
+    pub fn writers(&self) -> DistrustedWriters {
+        DistrustedWriters(Arc::clone(&self.access_store))
+    }
+
+    pub(crate) fn sign_outs(&self) -> SignOuts<'_> {
+        SignOuts(&self.access_store)
+    }
+
+    /// A number that is equal on nodes whose policy files in force have the same content. It is 0
+    /// without a file.
     pub fn policy_fingerprint(&self) -> u64 {
         self.policy().fingerprint
     }
@@ -169,6 +210,9 @@ impl Identities {
     /// Whether the value of a header claims to be a token of the cluster or of one of its issuers.
     /// It may be invalid.
     pub(crate) fn recognises(&self, header: &[u8]) -> bool {
+        if self.source() == PolicySource::Flags {
+            return false;
+        }
         if self.by_header.get(header).is_some_and(|it| it.version == self.version()) {
             return true;
         }
@@ -183,20 +227,13 @@ impl Identities {
         self.access_store.version() + self.policy_version.load(Ordering::Acquire)
     }
 
-    /// Identifies the caller by the token in `header`. Without a token, the client's certificate
-    /// decides, and without that the caller is anonymous. An invalid token is an error, and never
-    /// falls back to the other two.
-    pub(crate) async fn identify(
-        &self,
-        header: Option<&[u8]>,
-        client: &Client,
-    ) -> Result<(Credential, Arc<Identity>), Error> {
+    /// Identifies the caller by the token in `header`.
+    pub(crate) async fn identify(&self, header: &[u8]) -> Result<Arc<Identity>, Error> {
         // Read the version first, so that a concurrent change invalidates the new cache entry.
         let version = self.version();
-        let Some(header) = header else { return self.identify_without_token(client, version) };
         let is_current = |it: &CachedIdentity| it.version == version && now() < it.until;
         if let Some(cached) = self.by_header.get(header).filter(is_current) {
-            return Ok((Credential::Token, cached.identity));
+            return Ok(cached.identity);
         }
         let (identity, until) = Box::pin(self.verify(header)).await?;
         let identity = Arc::new(identity);
@@ -204,7 +241,7 @@ impl Identities {
             header.into(),
             CachedIdentity { identity: Arc::clone(&identity), version, until },
         );
-        Ok((Credential::Token, identity))
+        Ok(identity)
     }
 
     /// Refuses a revoked certificate, whatever else its client shows.
@@ -217,21 +254,15 @@ impl Identities {
         }
     }
 
-    fn identify_without_token(
-        &self,
-        client: &Client,
-        version: u64,
-    ) -> Result<(Credential, Arc<Identity>), Error> {
-        let name = &client.certificate_name;
-        let credential = if name.is_some() { Credential::Certificate } else { Credential::None };
-        if let Some(cached) = self.by_certificate.get(name).filter(|it| it.version == version) {
-            return Ok((credential, cached.identity));
+    pub(crate) fn identify_tokenless(&self, client: Tokenless) -> Result<Arc<Identity>, Error> {
+        let version = self.version();
+        if let Some(cached) = self.tokenless.get(&client).filter(|it| it.version == version) {
+            return Ok(cached.identity);
         }
-        let subject = name.as_deref().map_or(Subject::Anonymous, Subject::Certificate);
-        let identity = Arc::new(self.policy().identify(subject)?);
+        let identity = Arc::new(self.policy().identify(Subject::Tokenless(&client))?);
         let cached = CachedIdentity { identity: Arc::clone(&identity), version, until: u64::MAX };
-        self.by_certificate.insert(name.clone(), cached);
-        Ok((credential, identity))
+        self.tokenless.insert(client, cached);
+        Ok(identity)
     }
 
     /// Verifies the token in `header`. Returns its identity, and until when that may be cached.
@@ -301,7 +332,7 @@ impl Identities {
             }
             let (event, detail) = match parse(path, &bytes) {
                 Ok(policy) => {
-                    *lock(&self.policy) = Arc::new(policy);
+                    *lock(&self.policy) = Arc::new(policy.with_flags(&self.settings));
                     self.policy_version.fetch_add(1, Ordering::Release);
                     tracing::info!(path = %path.display(), "Loaded the changed policy file");
                     (AuditEvent::PolicyLoaded, checksum(&bytes))

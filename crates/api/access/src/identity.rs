@@ -27,7 +27,7 @@ pub(crate) fn qualified_name(name: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// `KIND:NAME`, where the kind is `token`, `certificate`, `header` or an issuer; or
-    /// `anonymous`.
+    /// `anonymous`. Without a policy file, it is empty unless the caller has a token.
     pub(crate) name: Arc<str>,
     /// A grant for each rule that matches the credential. The first grant that covers an instance
     /// decides there.
@@ -40,7 +40,7 @@ pub struct Identity {
 /// What one rule gives one identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Grant {
-    /// The line of the rule; `None` for a header of the flags.
+    /// The line of the rule; `None` for a built-in rule.
     pub(crate) line: Option<usize>,
     /// Patterns of [`InstanceSet`].
     pub(crate) instances: Arc<[String]>,
@@ -89,9 +89,8 @@ pub struct Scope {
 }
 
 impl Identity {
-    /// The identity of `--required_header` or `--read_only_header`, which has the same rights in
-    /// all instances.
-    pub(crate) fn of_header(name: &str, rights: Rights) -> Self {
+    /// An identity that no rule decides on, with the same rights in all instances.
+    pub(crate) fn fixed(name: &str, rights: Rights) -> Self {
         let instances = ["*".to_owned()].into();
         let grant = Grant {
             line: None,
@@ -102,7 +101,7 @@ impl Identity {
             is_specific: true,
             work: None,
         };
-        Self { name: format!("header:{name}").into(), grants: vec![grant], skipped: Vec::new() }
+        Self { name: name.into(), grants: vec![grant], skipped: Vec::new() }
     }
 
     /// The verified name, such as `token:ci` or `github:acme/app@ann`.
@@ -175,7 +174,7 @@ impl fmt::Display for Identity {
             }
             match grant.line {
                 Some(line) => writeln!(f, ", by the rule at line {line}: {}.", grant.rights)?,
-                None => writeln!(f, ", by the node's flags: {}.", grant.rights)?,
+                None => writeln!(f, ", by a built-in rule: {}.", grant.rights)?,
             }
             if grant.allowance.max_slots > 0 {
                 writeln!(

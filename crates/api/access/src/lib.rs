@@ -6,8 +6,8 @@
 //! for the caller's [`Rights`] in that instance, and returns its stores, the same stores behind
 //! layers that restrict them, or a refusal.
 //!
-//! Without `--policy` the [`AccessRules`] of the flags decide. With it, [`Identities`] gives each
-//! caller an [`Identity`] by the rules of the [`PolicyFile`]. An external worker reads inputs with
+//! [`Identities`] gives each caller an [`Identity`] by the rules of the [`PolicyFile`], which come
+//! from `--policy` and from the other [`AccessRules`]. An external worker reads inputs with
 //! a [`Ticket`], which is valid for one lease. [`OutageGuard`] is the circuit breaker for outages
 //! of the bucket.
 //!
@@ -25,6 +25,7 @@ mod identities;
 mod identity;
 mod leased;
 mod outage;
+mod own_machine;
 mod policy;
 mod policy_file;
 mod read_only;
@@ -51,12 +52,14 @@ pub use header::{RequiredHeader, RequiredHeaderError};
 pub use identities::{Identities, seals::SealedKind, tokens::ListedToken};
 pub use identity::{Allowance, Identity, Scope};
 pub use outage::{BucketState, Operation, Outage, OutageGuard};
+pub use own_machine::{INVITE_COMMAND, may_be_rebound};
 pub use policy::Policy;
-pub use policy_file::{PolicyFile, parse::PolicyError, warnings::PolicyWarning};
+pub use policy_file::{
+    PolicyFile, built_in::DEFAULT_RULES, parse::PolicyError, warnings::PolicyWarning,
+};
 pub use removals::Removals;
 pub use rights::Rights;
-pub use rules::AccessRules;
-pub use sign_outs::SignOuts;
+pub use rules::{AccessRules, PolicySource};
 pub use ticket::{BlobKey, Ticket};
 pub use token_headers::TOKEN_HEADER;
 pub use work_rule::WorkRule;

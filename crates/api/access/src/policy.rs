@@ -1,5 +1,5 @@
 //! The trait [`Policy`], which maps a caller to permissions for the `Gate`, and its implementations
-//! for peers and for `--policy`. `rules.rs` implements it for the access flags.
+//! for peers and for clients.
 
 use std::fmt;
 
@@ -23,11 +23,6 @@ pub trait Policy: Send + Sync + fmt::Debug + 'static {
     /// The rights that `caller` has in every instance. They decide requests about the whole
     /// cluster.
     fn rights_everywhere(&self, caller: &Caller) -> Rights;
-
-    /// Whether every client of the API may do everything, so that authenticating one is needless.
-    fn is_open(&self) -> bool {
-        false
-    }
 }
 
 /// The policy of the stores that serve other nodes.
@@ -48,7 +43,7 @@ impl Policy for NodesOnly {
     }
 }
 
-/// The policy with `--policy`: a caller has what the rules have granted its identity.
+/// The policy for clients: a caller has what the rules have granted its identity.
 #[derive(Debug)]
 pub(crate) struct ByIdentity;
 

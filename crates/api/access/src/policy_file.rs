@@ -1,8 +1,9 @@
-//! [`PolicyFile`]: the rules of `--policy`, which turn a verified credential into an [`Identity`].
-//! `docs/reference/policy.md` describes the file for operators.
+//! [`PolicyFile`]: the rules that turn a verified credential into an [`Identity`]. They come from
+//! `--policy` and from the flags. `docs/reference/policy.md` describes the file for operators.
 //!
 //! This module is pure: it verifies no credential and reads no clock.
 
+pub(crate) mod built_in;
 mod claims;
 mod fingerprint;
 pub(crate) mod parse;
@@ -21,33 +22,39 @@ use std::{
 use bbb_oidc::Claims;
 
 use self::{
+    built_in::{Conditions, Proof},
     pattern::{Pattern, Template},
     preset::{Preset, Repository},
 };
 use crate::{
     Error,
+    caller::Interface,
     entries::TokenHash,
     identity::{ANONYMOUS, Allowance, Grant, Identity, Scope},
     rights::Rights,
+    rules::PolicySource,
     work_rule::WorkRule,
 };
 
 /// The longest name of an identity or a scope. Both are stored in every result.
 const MAX_NAME_BYTES: usize = 512;
 
-/// A valid policy file.
+/// A valid policy.
 pub struct PolicyFile {
+    pub(crate) source: PolicySource,
     /// The OIDC issuers, by the name that rules and identities use.
     pub(crate) issuers: BTreeMap<String, IssuerSettings>,
     pub(crate) sign_in: Option<SignInSettings>,
     /// The tokens that the file itself defines, with their names.
     pub(crate) tokens: HashMap<TokenHash, String>,
     pub(crate) revoked_certificates: HashSet<[u8; 32]>,
-    /// Equal for files with the same content.
+    /// Equal for files with the same content. 0 without a file.
     pub(crate) fingerprint: u64,
     /// The names of `tokens`, each with its line.
     token_lines: Vec<(String, usize)>,
     scope_lifetime: Duration,
+    /// The rules that stand for the flags, which come before `rules`.
+    flag_rules: Vec<Rule>,
     rules: Vec<Rule>,
 }
 
@@ -73,6 +80,7 @@ pub(crate) struct SignInSettings {
 
 /// One `[[rule]]` table: the credentials that it selects, and what it grants them.
 struct Rule {
+    /// 0 for a rule that stands for a flag.
     line: usize,
     selector: Selector,
     instances: Arc<[String]>,
@@ -91,6 +99,7 @@ struct Rule {
 /// The credentials that a rule is for.
 enum Selector {
     Anyone,
+    BuiltIn(Conditions),
     Token(Vec<Pattern>),
     Certificate(Vec<Pattern>),
     /// Each claim must match one of its patterns. `repository` is set if the issuer has a preset.
@@ -104,13 +113,27 @@ enum Selector {
 /// A credential that has been verified.
 #[derive(Clone, Copy)]
 pub(crate) enum Subject<'a> {
-    Anonymous,
+    Tokenless(&'a Tokenless),
     /// The name of a token of the cluster.
     Token(&'a str),
-    /// The common name of a client certificate.
-    Certificate(&'a str),
     /// A key of [`PolicyFile::issuers`], and the claims that this issuer has signed.
     Claims(&'a str, &'a Claims),
+}
+
+/// What is known of a client without a token.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Tokenless {
+    pub(crate) proof: Proof,
+    pub(crate) interface: Interface,
+    /// The common name of its certificate.
+    pub(crate) certificate: Option<Arc<str>>,
+}
+
+impl Tokenless {
+    /// A client of the API.
+    pub(crate) fn new(proof: Proof, certificate: Option<&str>) -> Self {
+        Self { proof, interface: Interface::Api, certificate: certificate.map(Arc::from) }
+    }
 }
 
 impl PolicyFile {
@@ -121,7 +144,7 @@ impl PolicyFile {
     pub(crate) fn identify(&self, subject: Subject<'_>) -> Result<Identity, Error> {
         let name = self.name_of(subject)?;
         let mut identity = Identity { name: name.into(), grants: Vec::new(), skipped: Vec::new() };
-        for rule in &self.rules {
+        for rule in self.flag_rules.iter().chain(&self.rules) {
             match rule.selector.matches(subject) {
                 Ok(true) => {}
                 Ok(false) => continue,
@@ -131,7 +154,7 @@ impl PolicyFile {
                 }
             }
             let mut grant = Grant {
-                line: Some(rule.line),
+                line: (self.source == PolicySource::File && rule.line > 0).then_some(rule.line),
                 instances: Arc::clone(&rule.instances),
                 rights: rule.rights,
                 scope: None,
@@ -187,9 +210,14 @@ impl PolicyFile {
 
     fn name_of(&self, subject: Subject<'_>) -> Result<String, Error> {
         let name = match subject {
-            Subject::Anonymous => ANONYMOUS.to_owned(),
+            // Without a policy file, all clients without a token count as one.
+            Subject::Tokenless(_) if self.source != PolicySource::File => String::new(),
+            Subject::Tokenless(client) => match (client.proof.identity(), &client.certificate) {
+                (Some(of_header), _) => of_header.to_owned(),
+                (None, Some(name)) => format!("certificate:{name}"),
+                (None, None) => ANONYMOUS.to_owned(),
+            },
             Subject::Token(name) => format!("token:{name}"),
-            Subject::Certificate(name) => format!("certificate:{name}"),
             Subject::Claims(issuer, claims) => {
                 let settings = self.issuers.get(issuer);
                 let settings = settings
@@ -246,8 +274,13 @@ impl Selector {
         let any = |patterns: &[Pattern], text: &str| patterns.iter().any(|it| it.matches(text));
         match (self, subject) {
             (Self::Anyone, _) => Ok(true),
-            (Self::Token(patterns), Subject::Token(name))
-            | (Self::Certificate(patterns), Subject::Certificate(name)) => Ok(any(patterns, name)),
+            (Self::BuiltIn(conditions), Subject::Tokenless(client)) => {
+                Ok(conditions.are_met_by(client))
+            }
+            (Self::Token(patterns), Subject::Token(name)) => Ok(any(patterns, name)),
+            (Self::Certificate(patterns), Subject::Tokenless(client)) => {
+                Ok(client.certificate.as_ref().is_some_and(|name| any(patterns, name)))
+            }
             (Self::Issuer { name, claims: required, .. }, Subject::Claims(issuer, claims))
                 if name == issuer =>
             {

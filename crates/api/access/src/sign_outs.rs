@@ -2,9 +2,9 @@
 //! (docs/adr/0141-a-sign-out-is-a-revocation.md).
 //!
 //! A cookie is signed and not stored, so a sign-in needs no bucket. Its sign-out is stored as the
-//! revocation of a session. Every node reads those, also one without a policy file.
+//! revocation of a session.
 
-use std::{collections::HashSet, fmt, sync::Arc};
+use std::collections::HashSet;
 
 use crate::{
     Error,
@@ -19,9 +19,9 @@ const MAX_SIGN_OUTS: usize = 1000;
 const EXPIRY_SPREAD_SECONDS: u64 = 3600;
 
 /// This node's copy of the list.
-pub struct SignOuts(pub(crate) Arc<AccessStore>);
+pub(crate) struct SignOuts<'a>(pub(crate) &'a AccessStore);
 
-impl SignOuts {
+impl SignOuts<'_> {
     pub(crate) fn contains(&self, cookie: &str) -> bool {
         parse(cookie).is_some_and(|(hash, _)| self.0.snapshot().revoked.contains_key(&hash))
     }
@@ -47,10 +47,7 @@ impl SignOuts {
             expires: Some(expires),
             person: None,
         };
-        self.0.put_revocation(hash, record).await?;
-        // A node without a policy file has no task that does this.
-        let _repeated_later = self.0.delete_expired(now).await;
-        Ok(())
+        self.0.put_revocation(hash, record).await
     }
 
     /// An expiry for a new cookie, shortly before `latest`. The cookies of one credential differ
@@ -59,12 +56,6 @@ impl SignOuts {
         let used: HashSet<_> = self.0.snapshot().revoked.values().map(|it| it.expires).collect();
         let start = latest.saturating_sub(rand::random_range(0..EXPIRY_SPREAD_SECONDS));
         (0..=start).rfind(|expires| !used.contains(&Some(*expires))).unwrap_or(start)
-    }
-}
-
-impl fmt::Debug for SignOuts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SignOuts").finish_non_exhaustive()
     }
 }
 

@@ -12,7 +12,6 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::Context as _;
 use bbb_access::{DistrustedWriter, DistrustedWriters};
 use bbb_dyn_async::dyn_async;
 use bbb_grpc::execution::{CacheState, CacheStateSource};
@@ -166,13 +165,8 @@ impl Distrust {
         let mut was_failing = false;
         loop {
             self.refresh.until_requested().await;
-            let (cutoff, writers, exec_root) = tokio::join!(
-                self.reload_cutoff(),
-                self.writers.refresh(),
-                self.exec_root.refresh()
-            );
-            let read =
-                cutoff.and(exec_root).and(writers.context("cannot read the distrusted writers"));
+            let (cutoff, exec_root) = tokio::join!(self.reload_cutoff(), self.exec_root.refresh());
+            let read = cutoff.and(exec_root);
             if let (Err(error), false) = (&read, was_failing) {
                 let error = format!("{error:#}");
                 tracing::warn!(

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use bbb_access::DistrustedWriters;
+use bbb_access::{AccessRules, Audit, Identities};
 use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
 use bbb_grpc::execution::{CacheStateSource as _, ReuseBans};
 use bbb_lifecycle::TaskGroup;
@@ -57,11 +57,14 @@ impl Rig {
 
     async fn try_start(&self) -> anyhow::Result<Arc<Distrust>> {
         let (bucket, cache_dir) = (self.bucket.as_ref(), self.cache_dir.path());
+        let (rules, store) = (AccessRules::open(), self.writers.clone());
+        let identities =
+            Identities::start(rules, store, None, Audit::default(), &self.tasks).await?;
         Distrust::start(
             self.flag_cutoff,
             self.serves_reused,
             CutoffStore::new(bucket, cache_dir),
-            DistrustedWriters::open(self.writers.clone(), None).await?,
+            identities.writers(),
             ShortcutBans::start(self.bans.clone(), None, &self.tasks),
             CacheExecRoot::open(bucket, cache_dir, self.exec_root).await?,
             &self.tasks,

@@ -48,9 +48,9 @@ fn publish_stream(ingest: &Ingest, request: Request) -> Response {
 }
 
 /// The identity under which a build of the caller is stored, and where it has the `right` to such
-/// builds. `None` without a policy file.
+/// builds. `None` for a caller without a name.
 pub(crate) fn sender(caller: &Caller, right: Rights) -> Option<Sender> {
-    let identity = caller.identity()?;
+    let identity = caller.identity().filter(|identity| !identity.name().is_empty())?;
     Some(Sender {
         identity: identity.name().to_string(),
         scope: identity.scope_with(right).map(|it| it.name.to_string()).unwrap_or_default(),

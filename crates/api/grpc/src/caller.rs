@@ -3,8 +3,8 @@
 use bbb_access::Caller;
 use http::Extensions;
 
-/// The caller of a request with these extensions. If the policy lets every client do everything,
-/// the router attaches none, to save an allocation.
+/// The caller of a request with these extensions. A call that needs no right may have none, if its
+/// credential is wrong.
 pub(crate) fn of(extensions: &Extensions) -> Caller {
     extensions.get().cloned().unwrap_or(Caller::ANONYMOUS)
 }

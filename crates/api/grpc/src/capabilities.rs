@@ -45,7 +45,7 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
     let response = |may_upload: bool, may_execute: bool| {
         let settings = Settings {
             client_results: settings.client_results && may_upload,
-            exec_enabled: settings.exec_enabled && may_execute,
+            exec_enabled: may_execute,
             ..settings.clone()
         };
         Message::encoded(capabilities(&settings).encode_to_vec())
@@ -53,6 +53,7 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
     let responses = [false, true]
         .map(|may_upload| [false, true].map(|may_execute| response(may_upload, may_execute)));
     let context = Arc::new(context);
+    let has_workers = settings.exec_enabled;
     Router::new().route(
         &format!("/{NAME}/GetCapabilities"),
         any(move |request: Request| async move {
@@ -65,7 +66,8 @@ pub fn routes(context: ServiceContext, settings: &Settings) -> Router {
                     let instance = instance(&request.instance_name)?;
                     let rights = context.authorize(&caller, &instance, Rights::READ)?;
                     let may_upload = takes_uploads && rights.allows_any(Rights::UPLOAD);
-                    let may_execute = rights.allows_any(Rights::EXECUTE);
+                    let may_execute = rights.allows_any(Rights::EXECUTE)
+                        && (has_workers || context.gate.expects_workers());
                     Ok(responses[usize::from(may_upload)][usize::from(may_execute)].clone())
                 })
                 .await

@@ -8,7 +8,9 @@
 use std::time::UNIX_EPOCH;
 
 use axum::response::{IntoResponse as _, Response};
-use bbb_access::{Caller, Credential, Error, Gate, Identity, Rights, TOKEN_HEADER};
+use bbb_access::{
+    Caller, Credential, Error, Gate, INVITE_COMMAND, Identity, PolicySource, Rights, TOKEN_HEADER,
+};
 use bbb_port::{client, health, status::is_grpc};
 use bbb_sync::Throttle;
 use bbb_telemetry::Client;
@@ -79,10 +81,7 @@ impl AuthCheck {
                     request.extensions.insert(caller);
                     return None;
                 }
-                let (refusal, reason) = match caller.identity() {
-                    Some(identity) => missing_right(identity, caller.credential(), need, request),
-                    None => self.missing_header(rights, request),
-                };
+                let (refusal, reason) = self.explain(&caller, &client, rights, need, request);
                 (caller, refusal, reason)
             }
             Err(_) if needed == Rights::NONE => return None,
@@ -134,8 +133,7 @@ impl AuthCheck {
     }
 
     /// The rights that a request needs. An unlisted method or route is for administrators, so that
-    /// a new one is safe by default. The exceptions are the health page, and read-only HTTP
-    /// requests on a node without a policy file.
+    /// a new one is safe by default. The exception is the health page.
     fn need(&self, request: &Parts) -> RequiredRights {
         let path = request.uri.path();
         if let Some(method) = Method::at(path) {
@@ -146,15 +144,42 @@ impl AuthCheck {
         match self.routes.iter().find(|(verb, route, _)| verb == method && *route == path) {
             Some((.., need)) => *need,
             None if path == health::PATH => RequiredRights::Everywhere(Rights::NONE),
-            None if method.is_safe() && self.gate.authenticator().identities().is_none() => {
-                RequiredRights::Everywhere(Rights::READ)
-            }
             None => RequiredRights::Everywhere(Rights::ADMIN),
         }
     }
 
-    /// The refusal on a node without a policy file, where a client either lacks the
-    /// `--required_header` or may only read.
+    /// The refusal of a `caller` who has only `rights`. Its advice fits the node's settings.
+    fn explain(
+        &self,
+        caller: &Caller,
+        client: &Client,
+        rights: Rights,
+        need: RequiredRights,
+        request: &Parts,
+    ) -> (Refusal, String) {
+        let is_default = self.gate.authenticator().source() == PolicySource::Default;
+        match caller.identity().filter(|identity| !identity.name().is_empty()) {
+            Some(identity) => {
+                let (refusal, mut reason) =
+                    missing_right(identity, caller.credential(), need, request);
+                if is_default && client.is_own_machine {
+                    reason += "; on this machine, a call without a token may do everything: \
+                               give --server=grpc://127.0.0.1:PORT, and unset BBB_TOKEN";
+                }
+                (refusal, reason)
+            }
+            None if is_default && rights == Rights::NONE => {
+                let reason = format!(
+                    "this node serves only its own machine without a token; run `{INVITE_COMMAND}` \
+                     there, and give what it prints to `buildbuildbuild login - --bazelrc` here"
+                );
+                (Refusal::Unauthenticated, reason)
+            }
+            None => self.missing_header(rights, request),
+        }
+    }
+
+    /// The refusal of a client that either lacks the `--required_header` or may only read.
     fn missing_header(&self, rights: Rights, request: &Parts) -> (Refusal, String) {
         let Some(name) = self.gate.authenticator().header_name().filter(|_| rights == Rights::NONE)
         else {
@@ -170,7 +195,7 @@ impl AuthCheck {
     }
 }
 
-/// The refusal on a node with a policy file.
+/// The refusal of a caller with a name.
 fn missing_right(
     identity: &Identity,
     credential: Credential,

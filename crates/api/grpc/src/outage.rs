@@ -177,7 +177,7 @@ mod tests {
     }
 
     fn rules_for_outage_of(length: Duration) -> OutageRules {
-        let gate = Gate::new(AccessRules::default(), Arc::new(Instances::new(|_| unreachable!())));
+        let gate = Gate::new(AccessRules::open(), Arc::new(Instances::new(|_| unreachable!())));
         let bucket = DownDuring(Instant::now()..Instant::now() + length);
         OutageRules::new(OutageGuard::new(Arc::new(bucket)), gate)
     }

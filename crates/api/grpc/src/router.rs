@@ -66,7 +66,7 @@ pub(crate) struct RequestRouter {
 /// Authenticates a request and decodes gzip before an API handler runs.
 struct ApiMiddleware {
     is_from_node: bool,
-    /// `None` if callers need no credential.
+    /// `None` for other nodes, and for browsers.
     auth_check: Option<AuthCheck>,
     /// `None` without a bucket, and for other nodes.
     outage: Option<OutageRules>,
@@ -85,10 +85,8 @@ impl RequestRouter {
     ) -> Self {
         let is_from_node = matches!(callers, Callers::Nodes);
         let auth_check = match callers {
-            Callers::Clients(gate, rules) if !gate.policy().is_open() => {
-                Some(AuthCheck::new(gate, rules))
-            }
-            _ => None,
+            Callers::Clients(gate, rules) => Some(AuthCheck::new(gate, rules)),
+            Callers::Nodes | Callers::Browsers => None,
         };
         let api_middleware = Arc::new(ApiMiddleware { is_from_node, auth_check, outage, gzip });
         // Without a state, axum would build a route anew for each request.

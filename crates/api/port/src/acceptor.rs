@@ -52,6 +52,10 @@ const MAX_WAITING: usize = 1024;
 /// How long a connection that has got no slot stays open, to deliver the refusals.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Whether a connection from the first address to the second, both of this machine, counts as one
+/// of the machine's users.
+pub type IsOwnMachine = dyn Fn(SocketAddr, SocketAddr) -> bool + Send + Sync;
+
 /// The accept loop of a port and the state that its connections share.
 pub(crate) struct Acceptor {
     routers: Routers,
@@ -60,6 +64,7 @@ pub(crate) struct Acceptor {
     log: ConnectionLog,
     drain: Drain,
     metrics: CallMetrics,
+    is_own_machine: Option<Arc<IsOwnMachine>>,
     /// Asks one idle client connection to close.
     evictions: Notify,
     waiting: Mutex<PendingConnections>,
@@ -74,6 +79,7 @@ impl Acceptor {
         log: ConnectionLog,
         metrics: CallMetrics,
         drain: Drain,
+        is_own_machine: Option<Arc<IsOwnMachine>>,
         tasks: &TaskGroup,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -83,6 +89,7 @@ impl Acceptor {
             log,
             drain,
             metrics,
+            is_own_machine,
             evictions: Notify::new(),
             waiting: Mutex::new(PendingConnections::new(MAX_WAITING)),
             tasks: tasks.clone(),
@@ -147,6 +154,7 @@ impl Acceptor {
 
     /// Returns `None` if the connection is to be closed.
     async fn identify(&self, stream: TcpStream, from: SocketAddr) -> Option<IdentifiedConnection> {
+        let to = stream.local_addr().ok()?;
         let Ok(identified) = timeout(IDENTIFY_TIMEOUT, self.routers.identify(stream)).await else {
             tracing::debug!(%from, "Closing a connection that did not identify its protocol in time");
             return None;
@@ -159,6 +167,13 @@ impl Acceptor {
         if identified.caller_kind == CallerKind::Client && identified.version == HttpVersion::Http2
         {
             self.delay_while_unfit(&mut identified.io).await;
+        }
+        if identified.caller_kind == CallerKind::Client
+            && (from.ip().to_canonical().is_loopback() || from.ip() == to.ip())
+            && let Some(check) = self.is_own_machine.clone()
+        {
+            identified.is_own_machine =
+                bbb_sync::spawn_blocking(move || check(from, to)).await.ok()?;
         }
         Some(identified)
     }
@@ -233,6 +248,7 @@ impl Acceptor {
             version: identified.version,
             from,
             certificate: identified.certificate,
+            is_own_machine: identified.is_own_machine,
             metrics: is_client.then(|| self.metrics.clone()),
             routes: identified.routes,
             spare: &self.spare,

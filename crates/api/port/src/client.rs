@@ -1,13 +1,19 @@
 //! Identifies the sender of a request, for access rules and telemetry.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use bbb_telemetry::{Client, TraceParent};
 use http::{Extensions, HeaderMap, header::USER_AGENT};
 use sha2::{Digest as _, Sha256};
-use tonic::transport::server::TcpConnectInfo;
 
 use crate::tls::common_name;
+
+/// An extension of every request: the other end of its connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Remote {
+    pub(crate) address: SocketAddr,
+    pub(crate) is_own_machine: bool,
+}
 
 /// An extension of the requests of a connection whose client has a verified certificate.
 #[derive(Clone, Debug)]
@@ -25,11 +31,12 @@ impl ClientCertificate {
 
 /// The sender of a request with these headers and extensions.
 pub fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
-    let address = extensions.get().and_then(TcpConnectInfo::remote_addr);
+    let remote = extensions.get::<Remote>();
     let trace_parent = headers.get("traceparent").and_then(|value| value.to_str().ok());
     let certificate = extensions.get::<ClientCertificate>();
     Client {
-        address: address.map(|address| address.ip()),
+        address: remote.map(|remote| remote.address.ip()),
+        is_own_machine: remote.is_some_and(|remote| remote.is_own_machine),
         certificate_name: certificate.and_then(|it| it.name.clone()),
         certificate_fingerprint: certificate.map(|it| it.fingerprint),
         trace_parent: trace_parent.and_then(TraceParent::parse),

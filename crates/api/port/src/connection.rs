@@ -15,13 +15,13 @@ use tokio::{
     sync::{Notify, watch},
     time::sleep,
 };
-use tonic::{Code, transport::server::TcpConnectInfo};
+use tonic::Code;
 
 use crate::{
     admission::{is_diagnostic, refuse},
     application::Routes,
     call::{CallCounts, OpenCall, TrackedBody},
-    client::{self, ClientCertificate},
+    client::{self, ClientCertificate, Remote},
     coalesce::{BodyChunks, coalesce},
     drain::Drain,
     http2::{self, Answer, MAX_HEADER_BYTES},
@@ -59,6 +59,7 @@ pub(crate) struct Connection<'a> {
     pub(crate) version: HttpVersion,
     pub(crate) from: SocketAddr,
     pub(crate) certificate: Option<ClientCertificate>,
+    pub(crate) is_own_machine: bool,
     /// `None` for other nodes.
     pub(crate) metrics: Option<CallMetrics>,
     pub(crate) routes: Routes,
@@ -73,8 +74,8 @@ pub(crate) struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Serves `io` until the connection ends. Requests carry the remote address as tonic's
-    /// [`TcpConnectInfo`]. `socket_of` gives the raw socket for `sendfile(2)`, and is `None` with
+    /// Serves `io` until the connection ends. Requests carry the remote address for
+    /// [`client::of`]. `socket_of` gives the raw socket for `sendfile(2)`, and is `None` with
     /// TLS.
     pub(crate) async fn serve<I>(self, io: I, socket_of: Option<SocketOf<I>>)
     where
@@ -173,10 +174,11 @@ struct CallHandler {
 
 impl CallHandler {
     fn new(connection: Connection<'_>, file_sender: Option<FileSender>) -> Self {
-        let Connection { from, certificate, metrics, routes, drain, has_slot, .. } = connection;
+        let remote = Remote { address: connection.from, is_own_machine: connection.is_own_machine };
+        let Connection { certificate, metrics, routes, drain, has_slot, .. } = connection;
         Self {
             extensions: RequestExtensions {
-                connect_info: TcpConnectInfo { local_addr: None, remote_addr: Some(from) },
+                remote,
                 file_sender,
                 certificate,
                 open: bbb_telemetry::OpenConnection::default(),
@@ -245,7 +247,7 @@ async fn gets_slot(mut has_slot: watch::Receiver<Option<bool>>) -> bool {
 
 /// The connection's properties, which are attached to each request.
 struct RequestExtensions {
-    connect_info: TcpConnectInfo,
+    remote: Remote,
     file_sender: Option<FileSender>,
     certificate: Option<ClientCertificate>,
     open: bbb_telemetry::OpenConnection,
@@ -258,7 +260,7 @@ impl RequestExtensions {
             request.extensions_mut().insert(self.open.handle());
         }
         let extensions = request.extensions_mut();
-        extensions.insert(self.connect_info.clone());
+        extensions.insert(self.remote);
         if let Some(sender) = &self.file_sender {
             extensions.insert(sender.clone());
         }

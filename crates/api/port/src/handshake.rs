@@ -55,6 +55,7 @@ pub(crate) struct IdentifiedConnection {
     pub(crate) version: HttpVersion,
     pub(crate) routes: Routes,
     pub(crate) certificate: Option<ClientCertificate>,
+    pub(crate) is_own_machine: bool,
     pub(crate) io: Io,
 }
 
@@ -124,6 +125,7 @@ impl Routers {
             version: HttpVersion::Http2,
             routes: self.clients.as_ref().map_or(&self.plain, |(routes, _)| routes).clone(),
             certificate: None,
+            is_own_machine: false,
             io: Io::Local(stream),
         }
     }
@@ -157,6 +159,7 @@ impl Routers {
             version,
             routes,
             certificate: None,
+            is_own_machine: false,
             io: Io::Plain(stream),
         })
     }
@@ -198,7 +201,14 @@ impl Routers {
             Protocol::Http1 | Protocol::Tls => HttpVersion::Http1,
         };
         let io = Io::Tls(Box::new(stream));
-        Ok(IdentifiedConnection { caller_kind, version, routes: routes.clone(), certificate, io })
+        Ok(IdentifiedConnection {
+            caller_kind,
+            version,
+            routes: routes.clone(),
+            certificate,
+            is_own_machine: false,
+            io,
+        })
     }
 }
 

@@ -34,6 +34,7 @@ pub mod status;
 pub mod tls;
 mod window;
 
+pub use acceptor::IsOwnMachine;
 pub use admission::{Admission, Usage};
 pub use application::{Application, CallKind, CallType, Classify, RequestHandler, Routes};
 pub use drain::{CallGuard, Drain, OpenCalls};

@@ -9,7 +9,7 @@ use tokio::{io::DuplexStream, net::TcpListener, sync::mpsc};
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
-    acceptor::Acceptor,
+    acceptor::{Acceptor, IsOwnMachine},
     admission::Admission,
     application::Application,
     drain::Drain,
@@ -41,6 +41,8 @@ pub struct Port {
     nodes: Option<(Box<dyn Application>, Arc<ServerConfig>)>,
     on_refused_node: Option<Box<OnRefusedNode>>,
     local: Option<mpsc::Receiver<DuplexStream>>,
+    second_listener: Option<TcpListener>,
+    is_own_machine: Option<Arc<IsOwnMachine>>,
 }
 
 impl Port {
@@ -57,6 +59,8 @@ impl Port {
             nodes: None,
             on_refused_node: None,
             local: None,
+            second_listener: None,
+            is_own_machine: None,
         }
     }
 
@@ -104,6 +108,20 @@ impl Port {
         Self { local: Some(streams), ..self }
     }
 
+    /// Also accepts the connections of `listener`.
+    #[must_use]
+    pub fn with_second_listener(self, listener: Option<TcpListener>) -> Self {
+        Self { second_listener: listener, ..self }
+    }
+
+    /// Has `check` judge each connection that a client makes from this machine. It gets the
+    /// addresses of the client and of the port, and may block. Without it, no client counts as being
+    /// on this machine.
+    #[must_use]
+    pub fn with_own_machine(self, check: Option<Arc<IsOwnMachine>>) -> Self {
+        Self { is_own_machine: check, ..self }
+    }
+
     /// Replaces the log line for a refused node with a callback, which can give more specific
     /// advice.
     #[must_use]
@@ -138,11 +156,15 @@ impl Port {
             ConnectionLog::new(self.on_refused_node),
             self.metrics,
             drain.clone(),
+            self.is_own_machine,
             tasks,
         );
 
         if let Some(streams) = self.local {
             tasks.spawn_until_stop("local clients", Arc::clone(&acceptor).run_local(streams));
+        }
+        if let Some(listener) = self.second_listener {
+            tasks.spawn_until_stop("accept", Arc::clone(&acceptor).run(listener, max_pending));
         }
         tasks.spawn("accept", async move {
             let accepting = acceptor.run(listener, max_pending);

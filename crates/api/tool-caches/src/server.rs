@@ -13,7 +13,7 @@ use axum::{
     extract::Request,
     response::{IntoResponse as _, Response},
 };
-use bbb_access::{Caller, Credential, Operation, Rights};
+use bbb_access::{Caller, Credential, INVITE_COMMAND, Operation, PolicySource, Rights};
 use bbb_digest::{Digest, InstanceName};
 use bbb_lifecycle::TaskGroup;
 use bbb_metrics::Scrape;
@@ -188,9 +188,12 @@ impl ToolCaches {
             if caller.credential() != Credential::None {
                 return error.into();
             }
-            Error::Unauthenticated(
-                "the credential is missing or wrong; send a token as the bearer token or as the password".into(),
-            )
+            let mut reason =
+                "the credential is missing or wrong; send a token as the bearer token or as the password".to_owned();
+            if self.settings.gate.authenticator().source() == PolicySource::Default {
+                reason += &format!(". On a node's machine, `{INVITE_COMMAND}` makes one");
+            }
+            Error::Unauthenticated(reason)
         })?;
         if is_health_check(target, head) {
             self.settings.outage.check().await?;
@@ -271,7 +274,8 @@ impl ToolCaches {
             .map_err(|error| Error::Invalid(format!("cannot read the query: {error}")))?;
         let instance = query.instance.parse::<InstanceName>();
         let instance = instance.map_err(|error| Error::Invalid(error.to_string()))?;
-        let needs_token = !self.settings.gate.policy().is_open();
+        let client = bbb_port::client::of(&head.headers, &head.extensions);
+        let needs_token = self.settings.gate.needs_credential(&head.headers, &client);
         let setup = Setup::new(&query.origin, instance, needs_token)
             .ok_or_else(|| Error::Invalid("origin must be http[s]://HOST[:PORT]".into()))?;
         Ok((tool.setup)(&setup).into_response())

@@ -7,11 +7,10 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bbb_access::{Caller, Credential, Gate, Rights};
+use bbb_access::{Caller, Credential, Gate, Rights, may_be_rebound};
 use bbb_digest::InstanceName;
 use bbb_html::AccessLevel;
 use bbb_rows::InstanceSet;
@@ -29,6 +28,8 @@ pub(crate) struct Visitor {
     pub(crate) rejection: Option<bbb_access::Error>,
     /// For the guest of a share link: when the shared build began, if the link says so.
     pub(crate) shared_start_ms: Option<u64>,
+    /// Whether the build tools on the visitor's machine must send a credential.
+    pub(crate) needs_credential: bool,
 }
 
 /// How browsers reach the web UI.
@@ -48,22 +49,20 @@ impl Visitor {
     /// Authenticates a request at `now`, in Unix seconds. A rejected credential gives an anonymous
     /// visitor.
     pub(crate) async fn of(gate: &Gate, headers: &HeaderMap, client: &Client, now: u64) -> Self {
-        let gate = gate.clone();
-        match gate.authenticator().authenticate_web_ui(headers, client, now).await {
-            Ok(caller) => Self { gate, caller, rejection: None, shared_start_ms: None },
-            Err(error) => Self {
-                gate,
-                caller: Caller::ANONYMOUS.with_address(client.address),
-                rejection: Some(error),
-                shared_start_ms: None,
-            },
-        }
+        let (caller, rejection) =
+            match gate.authenticator().authenticate_web_ui(headers, client, now).await {
+                Ok(caller) => (caller, None),
+                Err(error) => (Caller::ANONYMOUS.with_address(client.address), Some(error)),
+            };
+        let needs_credential = gate.needs_credential(headers, client);
+        Self { gate: gate.clone(), caller, rejection, shared_start_ms: None, needs_credential }
     }
 
     /// The visitor who presents a share link, if its `token` opens the build with the id `build`.
     pub(crate) fn from_share_link(gate: &Gate, token: &str, build: &str, now: u64) -> Option<Self> {
         let caller = gate.authenticator().authenticate_share_link(token, build, now)?;
-        Some(Self { gate: gate.clone(), caller, rejection: None, shared_start_ms: None })
+        let gate = gate.clone();
+        Some(Self { gate, caller, rejection: None, shared_start_ms: None, needs_credential: true })
     }
 
     /// How much of the site the visitor may open.
@@ -130,22 +129,19 @@ impl BrowserAccess {
     /// Whether pages that need no sign-in may be served under this host name.
     ///
     /// A web site can point its own name at 127.0.0.1 (DNS rebinding), and so read a node that
-    /// relies on listening on loopback. It can do that only with a name from the public DNS, so
-    /// names without a dot, `*.localhost`, IP addresses and the configured public host are allowed.
-    /// With TLS, the certificate prevents the attack. A container cannot see that its port is
-    /// published only on loopback, so a public URL on loopback counts too.
-    pub(crate) fn allows_host(&self, host: &Authority) -> bool {
+    /// relies on listening on loopback, or on the visitor being on its own machine. The configured
+    /// public host is no such name. With TLS, the certificate prevents the attack. A container
+    /// cannot see that its port is published only on loopback, so a public URL on loopback counts
+    /// too.
+    pub(crate) fn allows_host(&self, host: &Authority, is_own_machine: bool) -> bool {
         let public = self.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
         let is_loopback =
             self.loopback || public.as_ref().and_then(Uri::host).is_some_and(is_local);
-        if !is_loopback || self.tls {
+        if !(is_loopback || is_own_machine) || self.tls {
             return true;
         }
         let name = host.host().trim_end_matches('.').to_ascii_lowercase();
-        !name.contains('.')
-            || name.ends_with(".localhost")
-            || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-            || public.is_some_and(|url| url.host() == Some(&name))
+        !may_be_rebound(host) || public.is_some_and(|url| url.host() == Some(&name))
     }
 
     /// Whether a form was sent by one of these pages, or by a program that is no browser.
@@ -180,6 +176,6 @@ impl BrowserAccess {
 }
 
 /// Whether a browser reaches its own machine under this name.
-fn is_local(host: &str) -> bool {
+pub(crate) fn is_local(host: &str) -> bool {
     ["localhost", "127.0.0.1", "[::1]"].contains(&host)
 }

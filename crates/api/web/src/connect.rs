@@ -12,7 +12,7 @@ pub(crate) fn bazelrc(request: &PageRequest) -> String {
     let site = &request.site;
     let grpc_url = grpc_url(request);
     let executes =
-        site.cluster.nodes().iter().any(|node| node.slots > 0) || admits_workers(request);
+        site.cluster.nodes().iter().any(|node| node.slots > 0) || site.gate.expects_workers();
     // Both are set, or Bazel would combine one with another service that the workspace names.
     let mut flags = vec![
         format!("--remote_executor={}", if executes { &grpc_url } else { "" }),
@@ -20,7 +20,7 @@ pub(crate) fn bazelrc(request: &PageRequest) -> String {
         format!("--bes_backend={grpc_url}"),
         format!("--bes_results_url={}/i/", site.access.base_url(&request.host)),
     ];
-    if let Some(name) = &site.endpoint.header_name {
+    if let Some(name) = header_name(request) {
         flags.push(format!("--remote_header={name}=VALUE"));
         flags.push(format!("--bes_header={name}=VALUE  # Bazel 4: omit all --bes_ lines"));
     }
@@ -42,6 +42,11 @@ pub(crate) fn worker_command(request: &PageRequest) -> Option<String> {
         .then(|| format!("BBB_TOKEN=TOKEN buildbuildbuild worker --server={grpc_url}{certificate}"))
 }
 
+/// The header that the visitor's tools must send.
+fn header_name(request: &PageRequest) -> Option<&str> {
+    request.site.endpoint.header_name.as_deref().filter(|_| request.visitor.needs_credential)
+}
+
 fn admits_workers(request: &PageRequest) -> bool {
     request.site.gate.authenticator().identities().is_some_and(|it| it.admits_workers())
 }
@@ -58,7 +63,7 @@ pub(crate) fn tool_command(
     if !instance.is_empty() {
         line += &format!("--instance={} ", quote(instance));
     }
-    if let Some(name) = &request.site.endpoint.header_name {
+    if let Some(name) = header_name(request) {
         line += &format!("--header={}=VALUE ", quote(name));
     }
     if request.site.access.client_certificates {

@@ -93,10 +93,14 @@ impl PageRequest {
         Ok(self.visitor.results_of_scope(&name, scope)?)
     }
 
-    /// The tokens and people of the policy file.
+    /// The cluster's tokens and people.
     pub(crate) fn identities(&self) -> Result<&Identities> {
-        let missing =
-            || Error::not_found("This cluster has no identities", "Start the nodes with --policy.");
+        let missing = || {
+            Error::not_found(
+                "This cluster has no identities",
+                "Start the nodes with --policy, or without any flag for access.",
+            )
+        };
         Ok(self.site.gate.authenticator().identities().ok_or_else(missing)?)
     }
 

@@ -145,7 +145,8 @@ impl WebServer {
         // thus none of our cookies, so only anonymous access needs the check.
         let has_anonymous_access = request.visitor.caller.credential() == Credential::None
             && (sees_some_instances || !request.is_restricted());
-        if has_anonymous_access && !access.allows_host(&request.host) {
+        let is_own_machine = request.visitor.caller.is_own_machine();
+        if has_anonymous_access && !access.allows_host(&request.host, is_own_machine) {
             // The error page then shows no navigation, notices or node name.
             request.access_level = AccessLevel::SharedBuildOnly;
             return Err(forbidden("Unknown host name"));

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use bbb_access::{Credential, Rights, SESSION_COOKIE, TOKEN_HEADER};
-use bbb_html::{AccessLevel, Nav, Page, Theme, Tone, Url, banner};
+use bbb_access::{Credential, INVITE_COMMAND, PolicySource, Rights, SESSION_COOKIE, TOKEN_HEADER};
+use bbb_html::{AccessLevel, Nav, Page, Theme, Tone, Url, banner, command};
 use bbb_rows::AuditEvent;
 use http::header::SET_COOKIE;
 use http::{Method, StatusCode};
@@ -59,14 +59,21 @@ pub(crate) fn refuse(request: &PageRequest, needed: Rights) -> PageResult {
     problem.iter().for_each(|problem| audit(problem));
     if !request.wants_html() {
         let name = header_name(request);
-        let advice = || format!("Send the header {name}; with curl: -H '{name}: VALUE'");
-        return Err(Error::new(status, title, problem.unwrap_or_else(advice) + "."));
+        let mut advice = format!("Send the header {name}; with curl: -H '{name}: VALUE'");
+        if is_closed_by_default(request) {
+            advice += &format!(". On a node's machine, `{INVITE_COMMAND}` makes a token");
+        }
+        return Err(Error::new(status, title, problem.unwrap_or(advice) + "."));
     }
     let stale_link =
         request.url.get("share").map(|_| "This link has expired or is not for this page");
     let form =
         sign_in_form(request, &request.url.without("share"), stale_link.or(problem.as_deref()));
     Ok((status, form).into_response())
+}
+
+fn is_closed_by_default(request: &PageRequest) -> bool {
+    request.site.gate.authenticator().source() == PolicySource::Default
 }
 
 /// The header whose value signs a visitor in.
@@ -96,6 +103,10 @@ fn sign_in_form(request: &PageRequest, next: &Url, problem: Option<&str>) -> Res
                     code { "--remote_header" } " in your " code { ".bazelrc" } "."
                 }
             }
+            @if is_closed_by_default(request) {
+                p.muted { "To get one, run this command on the machine of any node:" }
+                (command(INVITE_COMMAND))
+            }
             input type="hidden" name="next" value=(next);
             label {
                 span { @if identities.is_some() { "Token or invitation" } @else { "Value of " (header_name(request)) } }
@@ -107,7 +118,7 @@ fn sign_in_form(request: &PageRequest, next: &Url, problem: Option<&str>) -> Res
     (StatusCode::UNAUTHORIZED, request.html(&page)).into_response()
 }
 
-/// With a policy file, also a visitor who may see the pages without a credential can sign in.
+/// In a cluster with tokens, also a visitor who may see the pages without a credential can sign in.
 async fn sign_in_page(request: PageRequest) -> PageResult {
     let is_anonymous = request.visitor.caller.credential() == Credential::None;
     if is_anonymous && (request.is_restricted() || request.identities().is_ok()) {

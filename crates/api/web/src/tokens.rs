@@ -9,6 +9,7 @@ use http::{Method, StatusCode};
 use maud::{Html, html};
 use serde::Serialize;
 
+use crate::access::is_local;
 use crate::connect;
 use crate::request::{PageRequest, PageResult};
 use crate::routes::{Audience, Routes};
@@ -89,8 +90,14 @@ async fn list(request: PageRequest) -> PageResult {
     })
 }
 
-/// The address by which the browser has come, if that port also serves build tools.
+/// The address by which the browser has come, if that port also serves build tools and the address
+/// leads other machines there too.
 fn likely_server(request: &PageRequest) -> String {
+    let site = &request.site;
+    if request.visitor.caller.is_own_machine() && is_local(request.host.host()) && !site.access.tls
+    {
+        return format!("grpc://{}", site.endpoint.address);
+    }
     if !request.site.endpoint.shares_port {
         return connect::grpc_url(request);
     }

@@ -36,7 +36,7 @@ impl AuthenticatedWorker {
     ) -> Result<Self, Status> {
         let Some(identities) = gate.authenticator().identities().cloned() else {
             return Err(Status::failed_precondition(
-                "the node has no --policy, so it admits no external workers; `buildbuildbuild init` writes one",
+                "the node has no --policy, and its flags for access leave it no tokens, so it admits no external workers; `buildbuildbuild init` writes a policy",
             ));
         };
         let client = bbb_port::client::of(&headers, extensions);

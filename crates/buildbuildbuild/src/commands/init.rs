@@ -50,12 +50,19 @@ pub(crate) const FILE_FLAGS: [&str; 6] =
 const MACHINE_FLAGS: [&str; 4] = ["node_name", "listen", "bind_host", "advertise_host"];
 
 /// The policy file, in which `HASH` and `METRICS` stand for the hashes of its two tokens.
+/// The start of the policy file, before its rules.
 const POLICY: &str = include_str!("init/policy.toml");
 pub(super) const POLICY_FILE: &str = "policy.toml";
 
 /// With one of these flags, the user has chosen who may do what.
-const ACCESS_FLAGS: [&str; 5] =
-    ["policy", "required_header", "read_only_header", "anonymous_reads", "tls_client_ca"];
+const ACCESS_FLAGS: [&str; 6] = [
+    "allow_anyone",
+    "policy",
+    "required_header",
+    "read_only_header",
+    "anonymous_reads",
+    "tls_client_ca",
+];
 
 const WRITE_BACK_NOTE: &str = "a write reaches the bucket a few seconds after it is acknowledged, \
     and is lost if the nodes that hold it (two, once a second has joined) lose their disks before; \
@@ -134,6 +141,7 @@ fn access_files(clients: &Clients<'_>, writes_policy: bool) -> Vec<(&'static str
     let (shared, metrics) = (bbb_access::new_token(), bbb_access::new_token());
     let hash = |token| format!("\"{}\"", bbb_access::TokenHash::of(token));
     let policy = POLICY.replace("\"HASH\"", &hash(&shared)).replace("\"METRICS\"", &hash(&metrics));
+    let policy = format!("{policy}\n{}", bbb_access::DEFAULT_RULES);
     vec![
         ("bazelrc", bazelrc::lines(clients, Some(&shared))),
         (METRICS_TOKEN, format!("{metrics}\n")),
@@ -261,7 +269,7 @@ fn with_init_defaults(
         // the secrets in the generated files.
         (!has(&["sandbox"]), "sandbox", "namespaces".to_owned()),
         (
-            !has(&["required_header", "tls_client_ca"]),
+            !has(&["allow_anyone", "required_header", "tls_client_ca"]),
             "required_header",
             format!("x-build-key={}", new_secret()),
         ),
@@ -292,7 +300,7 @@ fn with_init_defaults(
     Ok(sources)
 }
 
-pub(super) fn new_secret() -> String {
+pub(crate) fn new_secret() -> String {
     URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
 }
 

@@ -1,5 +1,5 @@
 //! Validates the flags for client authentication and permissions: shared-secret headers, mTLS
-//! writers and `--policy`. Also `--recheck_every`, whose default depends on them.
+//! writers, `--allow_anyone` and `--policy`. Also `--recheck_every`, whose default depends on them.
 
 use std::path::PathBuf;
 
@@ -17,6 +17,8 @@ const DEFAULT_RECHECK_EVERY: usize = 100;
 /// The access rules for clients; see [`bbb_access::AccessRules`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessFlags {
+    /// Whether a client that the port accepts needs no token (`--allow_anyone`, `--tls_client_ca`).
+    pub allows_anyone: bool,
     /// Headers with which a client may do everything (`--required_header`).
     pub writers: Vec<RequiredHeader>,
     /// Headers with which a client may only read (`--read_only_header`).
@@ -45,7 +47,9 @@ impl AccessFlags {
             || persistent_workers > 0
             || reuse.is_some()
             || !flags.sandbox_cache.is_empty();
+        let allow_anyone = parse_boolean("allow_anyone", flags.allow_anyone.as_deref(), false)?;
         let access = Self {
+            allows_anyone: allow_anyone || flags.tls_client_ca.is_some(),
             writers: headers("required_header", &flags.required_header)?,
             readers: headers("read_only_header", &flags.read_only_header)?,
             anonymous_reads: parse_boolean(
@@ -66,30 +70,41 @@ impl AccessFlags {
                 0..=1_000_000_000,
             )?,
         };
+        access.check(flags, allow_anyone)?;
+        Ok(access)
+    }
+
+    /// Refuses flags that contradict each other.
+    fn check(&self, flags: &Flags, allow_anyone: bool) -> Result<(), FlagError> {
         let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
+        if allow_anyone && (self.needs_credential() || flags.tls_client_ca.is_some()) {
+            return refuse(
+                "--allow_anyone asks for no credentials: leave it out, or --policy, --required_header and --tls_client_ca",
+            );
+        }
         let opens_pages =
             flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
-        if access.policy.is_some()
-            && (access.anonymous_reads || opens_pages || !access.certificate_writers.is_empty())
+        if self.policy.is_some()
+            && (self.anonymous_reads || opens_pages || !self.certificate_writers.is_empty())
         {
             return refuse(
                 "--policy takes the place of --anonymous_reads, --pages=open and --tls_writer: write a rule with anyone = true or certificate = \"NAME\"",
             );
         }
-        if access.writers.is_empty() && (access.anonymous_reads || !access.readers.is_empty()) {
+        if self.writers.is_empty() && (self.anonymous_reads || !self.readers.is_empty()) {
             return refuse(
-                "--read_only_header and --anonymous_reads need --required_header: without it every client may write",
+                "--read_only_header and --anonymous_reads need --required_header, which says who may write",
             );
         }
-        if access.readers.iter().any(|header| access.writers.contains(header)) {
+        if self.readers.iter().any(|header| self.writers.contains(header)) {
             return refuse("--read_only_header and --required_header have the same value: use two");
         }
-        if !access.certificate_writers.is_empty() && flags.tls_client_ca.is_none() {
+        if !self.certificate_writers.is_empty() && flags.tls_client_ca.is_none() {
             return refuse(
                 "--tls_writer needs --tls_client_ca: without it clients show no certificate",
             );
         }
-        Ok(access)
+        Ok(())
     }
 
     /// The first `--required_header`, which setup instructions name and `doctor` sends.
@@ -97,7 +112,12 @@ impl AccessFlags {
         self.writers.first()
     }
 
-    /// Whether a client needs a header or a token to write.
+    /// Whether nothing is set, so that the node serves its own machine and the holders of tokens.
+    pub fn is_default(&self) -> bool {
+        !self.allows_anyone && !self.needs_credential()
+    }
+
+    /// Whether every client needs a header or a token to write.
     pub fn needs_credential(&self) -> bool {
         self.header().is_some() || self.policy.is_some()
     }
@@ -113,10 +133,10 @@ impl AccessFlags {
 
     /// The name of the header that build tools send, and what its value is.
     pub fn client_header(&self) -> Option<(&str, &'static str)> {
-        match self.policy {
-            Some(_) => Some((bbb_access::TOKEN_HEADER, "a token")),
-            None => self.header().map(|header| (&*header.name, "the value of --required_header")),
+        if self.policy.is_some() || self.is_default() {
+            return Some((bbb_access::TOKEN_HEADER, "a token"));
         }
+        self.header().map(|header| (&*header.name, "the value of --required_header"))
     }
 
     /// All valid headers, those of writers first.

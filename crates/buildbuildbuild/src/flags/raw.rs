@@ -43,7 +43,7 @@ Environment:
 )]
 pub struct Flags {
     /// Address on which clients are served; loopback if the template gives none [default: {{
-    /// GetPrivateIP }}]
+    /// GetPrivateIP }}, and 127.0.0.1]
     #[arg(long, value_name = "HOST", help_heading = NODE)]
     pub listen: Option<String>,
     /// Port for gRPC clients, HTTP caches, the web UI and Prometheus metrics [default: 1234]
@@ -126,7 +126,7 @@ pub struct Flags {
     pub compress: Option<String>,
 
     /// File with the key that authenticates and encrypts traffic between nodes (mTLS and gossip)
-    /// [default: none]
+    /// [default: a key that the first node makes, and keeps in the bucket]
     #[arg(long, value_name = "FILE", help_heading = CLUSTER)]
     pub secret_key_file: Option<String>,
     /// The key itself; visible in the process list [default: none]
@@ -183,6 +183,11 @@ pub struct Flags {
     #[arg(long, value_name = "COUNT", help_heading = ACCESS)]
     pub recheck_every: Option<String>,
 
+    /// Serve everyone who reaches the port, without a token [default: false, so that only this
+    /// machine needs none]
+    #[arg(long, value_name = "BOOL", help_heading = ACCESS,
+          num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub allow_anyone: Option<String>,
     /// Header that clients must send (bazel --remote_header=); repeat it to accept several
     /// [default: none]
     #[arg(long, value_name = "NAME=VALUE", help_heading = ACCESS)]

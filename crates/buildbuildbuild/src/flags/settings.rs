@@ -46,6 +46,8 @@ use super::webhook::{self, WebhookUrl};
 pub struct Settings {
     /// Where clients are served; port 0 lets the system choose.
     pub listen: SocketAddr,
+    /// Whether the node also listens on 127.0.0.1, where the commands look for it by default.
+    pub adds_loopback: bool,
     /// The host to show clients: that of `listen`, or a concrete address if that is a wildcard.
     pub client_host: IpAddr,
     /// Who may read and write.
@@ -171,10 +173,13 @@ impl Settings {
         let cache_dir = cache_dir(flags, machine)?;
         let folders = FolderFlags::parse(flags, &cache_dir)?;
         let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
+        let access = AccessFlags::parse(flags)?;
+        let has_loopback = host.is_loopback() || host.is_unspecified();
         Ok(Self {
             listen: SocketAddr::new(host, port),
+            adds_loopback: !has_loopback && (explicit_host.is_none() || access.is_default()),
             client_host: if host.is_unspecified() { machine.client_host() } else { host },
-            access: AccessFlags::parse(flags)?,
+            access,
             node_name,
             default_name,
             cache_size_bytes: cache_size(flags, &cache_dir)?,

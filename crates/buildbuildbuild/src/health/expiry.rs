@@ -22,10 +22,10 @@ pub(super) async fn watch(tls: Option<Arc<ClientTls>>, health: NodeHealth) {
     loop {
         let certificate = tls.as_ref().and_then(|tls| tls.expiry_warning(SystemTime::now()));
         health.report(&kinds::CERTIFICATE_EXPIRING, certificate);
-        let expired = health.identities.iter().flat_map(|it| it.expired_tokens_in_use());
+        let expired = health.identities.expired_tokens_in_use().into_iter();
         let expired =
             expired.map(|token| format!("the token {token} has expired, and is still presented"));
-        let expiring = health.identities.iter().flat_map(|it| it.expiring_tokens());
+        let expiring = health.identities.expiring_tokens().into_iter();
         let expiring = expiring.map(|(left, token)| {
             format!("the token {token} expires in {}", format::duration(left))
         });

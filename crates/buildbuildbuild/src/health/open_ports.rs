@@ -6,41 +6,22 @@ use crate::flags::{ClusterFlags, Settings};
 
 /// Warns if unauthenticated remote clients can run commands.
 pub(crate) fn open_executor_warning(settings: &Settings, bound: SocketAddr) -> Option<String> {
-    let guarded = settings.access.needs_credential() || settings.has_client_ca();
-    let open = settings.accepts_actions() && !guarded && !bound.ip().is_loopback();
+    let open = settings.accepts_actions() && is_open(settings) && !bound.ip().is_loopback();
     let machines = match settings.worker_slots {
         0 => "the machines of this cluster",
         _ => "this machine",
     };
     open.then(|| {
         format!(
-            "anyone who can reach {bound} can run commands on {machines}: set --required_header \
-             or --tls_client_ca, or use --listen=127.0.0.1"
+            "anyone who can reach {bound} can run commands on {machines}: leave out \
+             --allow_anyone, and give the clients tokens"
         )
     })
 }
 
-/// Warns if any host can join the cluster.
-pub(crate) fn open_cluster_warning(
-    settings: &Settings,
-    cluster: &ClusterFlags,
-    gossip: SocketAddr,
-) -> Option<String> {
-    // Client authentication does not apply to peers.
-    let auth_note = if settings.access.needs_credential() || settings.has_client_ca() {
-        ", bypassing client authentication"
-    } else {
-        ""
-    };
-    let open = cluster.secret_keys.is_empty() && !gossip.ip().is_loopback();
-    open.then(|| {
-        format!(
-            "no --secret_key: anyone who can reach {} can join the cluster {} and read and write \
-             its data{auth_note}. Give all nodes one key",
-            cluster.advertised_gossip(gossip),
-            cluster.name
-        )
-    })
+/// Whether `--allow_anyone` is set.
+pub(crate) fn is_open(settings: &Settings) -> bool {
+    settings.access.allows_anyone && !settings.has_client_ca()
 }
 
 /// Warns if the node advertises an external address but listens on loopback.

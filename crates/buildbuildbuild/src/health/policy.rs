@@ -14,7 +14,7 @@ const ROLLOUT_GRACE: Duration = Duration::from_secs(8);
 const MAX_NAMED: usize = 4;
 
 /// The fingerprint that a node without `--policy` advertises.
-pub(super) const NO_POLICY: u64 = 0;
+const NO_POLICY: u64 = 0;
 
 /// Reports until the future is dropped.
 pub(super) async fn watch(health: NodeHealth) {
@@ -22,13 +22,12 @@ pub(super) async fn watch(health: NodeHealth) {
     let mut checked_version = None;
     loop {
         sleep(CHECK_EVERY).await;
-        let refusal = health.identities.as_ref().and_then(|it| it.policy_refusal());
+        let refusal = health.identities.policy_refusal();
         health
             .report(&kinds::POLICY_REFUSED, refusal.map(|why| format!("this node reports: {why}")));
-        let version = health.identities.as_ref().map(|it| it.policy_version());
+        let version = Some(health.identities.policy_version());
         if std::mem::replace(&mut checked_version, version) != version {
-            let shadowed = health.identities.as_ref().and_then(|it| it.shadowed_restriction());
-            health.report(&kinds::RULE_SHADOWED, shadowed);
+            health.report(&kinds::RULE_SHADOWED, health.identities.shadowed_restriction());
         }
         let Some(view) = health.view() else { continue };
         let staying = view.members().iter().filter(|member| !member.properties.is_leaving);

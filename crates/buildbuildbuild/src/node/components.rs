@@ -145,7 +145,7 @@ impl Components {
             explainer: &self.explainer,
             distrust: &stores.distrust,
             audit: &stores.audit,
-            identities: stores.identities.as_ref(),
+            identities: &stores.identities,
             insight: &stores.insight,
             cluster: stores.membership.as_ref().zip(stores.tiers.as_ref()),
         }
@@ -193,9 +193,9 @@ fn reruns(
 ) -> Reruns {
     Reruns::new(
         Arc::clone(instances),
-        services::execution_settings(settings, scheduler, stores.identities.as_ref()),
+        services::execution_settings(settings, scheduler),
         Arc::clone(&stores.distrust) as _,
-        stores.identities.clone(),
+        Arc::clone(&stores.identities),
     )
 }
 

@@ -45,8 +45,7 @@ pub(super) struct NodeStores {
     pub(super) tiers: Option<Arc<Tiers>>,
     pub(super) distrust: Arc<Distrust>,
     pub(super) audit: Audit,
-    /// `None` without `--policy`.
-    pub(super) identities: Option<Arc<Identities>>,
+    pub(super) identities: Arc<Identities>,
 }
 
 impl NodeStores {
@@ -87,7 +86,7 @@ impl NodeStores {
         };
         let audit =
             Audit::new(&settings.node_name, insight.recorder.clone(), insight.row_writer.clone());
-        let (identities, writers) = crate::operator::identities::start(
+        let identities = crate::operator::identities::start(
             settings,
             bucket.as_ref(),
             &disk,
@@ -110,7 +109,7 @@ impl NodeStores {
             settings.distrust_results_before,
             settings.actions.reuse == Some(ReuseMode::On),
             cutoff_store,
-            writers,
+            identities.writers(),
             shortcut_bans,
             exec_root,
             &groups.bucket,

@@ -39,6 +39,17 @@ impl BoundPort {
     }
 }
 
+/// Listens on 127.0.0.1 at the `port` of the node. If another program has that port, the node's own
+/// address is enough.
+pub(crate) fn listen_on_loopback(port: u16) -> Option<TcpListener> {
+    let address = (Ipv4Addr::LOCALHOST, port).into();
+    let listener = bind_socket(address).and_then(|socket| socket.listen(BACKLOG));
+    let warn = |error: &io::Error| {
+        tracing::warn!(%error, "Cannot listen on {address} too; commands on this machine need --server");
+    };
+    listener.inspect_err(warn).ok()
+}
+
 /// `::` stands for all addresses, so it becomes `0.0.0.0` on a kernel without IPv6.
 pub(crate) fn bind_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     let lacks_ipv6 = |error| Errno::from_io_error(error) == Some(Errno::AFNOSUPPORT);

@@ -192,7 +192,7 @@ impl ClusterProxy for RunnerProxy {
     }
 
     async fn is_revoked(&self, token: &str) -> bool {
-        // Without a policy file, only a restart withdraws a credential.
+        // Only a restart withdraws the rights of a caller without a name.
         let Some(credential) = bearer(token).filter(|_| !token.is_empty()) else { return false };
         let request = Request::get(bbb_client::WHOAMI_PATH).header(AUTHORIZATION, credential);
         let Ok(request) = request.body(Body::empty()) else { return false };

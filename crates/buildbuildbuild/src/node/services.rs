@@ -3,11 +3,10 @@
 
 mod tool_caches;
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
-use anyhow::Context as _;
 use axum::{Extension, Router};
-use bbb_access::{AccessRules, Audit, Gate, Identities, OutageGuard};
+use bbb_access::{Audit, Gate, Identities, OutageGuard};
 use bbb_assets::Assets;
 use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
@@ -20,8 +19,9 @@ use bbb_grpc::{
     operations::Operations,
 };
 use bbb_node_rpc::{Fitness, ImagesService, work::WorkService};
-use bbb_port::{CallMetrics, ClientTls, Port, TlsFiles};
+use bbb_port::{CallMetrics, ClientTls, IsOwnMachine, Port, TlsFiles};
 use bbb_rechecks::Rechecks;
+use bbb_sandbox::Origin;
 use bbb_scheduler::WorkerOffer;
 use bbb_store::{BackingStore, Instances, Stores, TreeCache, Trees};
 use bbb_telemetry::Telemetry;
@@ -32,7 +32,7 @@ use bbb_worker::NodeCoordinator;
 use bbb_worker_gateway::Gateway;
 
 use crate::{
-    flags::{RequiredHeader, Settings, WebUiMode},
+    flags::Settings,
     health::{NodeHealth, WatchedBucket},
     node::{
         addresses, build_events::BuildEvents, insight::Insight, live_logs::NodeLogs,
@@ -74,7 +74,7 @@ pub(crate) struct ServiceDependencies<'a> {
     pub(crate) explainer: &'a bbb_misses::Explainer,
     pub(crate) distrust: &'a Arc<Distrust>,
     pub(crate) audit: &'a Audit,
-    pub(crate) identities: Option<&'a Arc<Identities>>,
+    pub(crate) identities: &'a Arc<Identities>,
     pub(crate) insight: &'a Insight,
     /// The membership and the store that serves peers.
     pub(crate) cluster: Option<(&'a Membership, &'a Arc<Tiers>)>,
@@ -83,24 +83,29 @@ pub(crate) struct ServiceDependencies<'a> {
 impl ServiceDependencies<'_> {
     /// Builds the [`Gate`], which checks the permissions of clients and of the web UI before they
     /// get a store.
-    ///
-    /// # Errors
-    /// If `--required_header` is invalid.
-    pub(crate) fn gate(&self) -> anyhow::Result<Gate> {
-        Ok(Gate::for_clients(
-            &self.settings.node_name,
-            access_rules(self.settings)?,
-            self.identities.cloned(),
-            self.distrust.writers.sign_outs(),
-            self.audit.clone(),
-            Arc::clone(self.instances),
-        ))
+    pub(crate) fn gate(&self) -> Gate {
+        let (identities, instances) = (Arc::clone(self.identities), Arc::clone(self.instances));
+        Gate::for_clients(&self.settings.node_name, identities, self.audit.clone(), instances)
     }
 
-    /// Builds the port with all its services.
+    /// Decides which connections from this machine are its users'. `None` if the policy does not
+    /// ask.
+    pub(crate) fn own_machine(&self) -> Option<Arc<IsOwnMachine>> {
+        let identities = Arc::clone(self.identities);
+        let check = move |client, server| match bbb_sandbox::origin_of(client, server) {
+            Origin::Host => true,
+            Origin::Sandbox => false,
+            // Until somebody has a token, all actions are the owner's.
+            Origin::Unknown => !identities.has_issued_tokens(),
+        };
+        self.settings.access.is_default().then(|| Arc::new(check) as _)
+    }
+
+    /// Builds the port with all its services. `bound` is its address.
     pub(crate) fn port(
         &self,
         gate: Gate,
+        bound: SocketAddr,
         web_ui: Option<Router>,
         client_tls: Option<Arc<ClientTls>>,
         running_calls: &RunningCalls,
@@ -121,7 +126,8 @@ impl ServiceDependencies<'_> {
             &budgets,
             &groups.recording,
         );
-        let routes = self.operator_routes(gate.clone(), calls.clone(), Arc::clone(&tool_caches));
+        let routes =
+            self.operator_routes(gate.clone(), bound, calls.clone(), Arc::clone(&tool_caches));
         let clients = self
             .client_services(&budgets, gate.clone(), running_calls)
             .with_outage_guard(outage, gate.clone())
@@ -131,6 +137,7 @@ impl ServiceDependencies<'_> {
             .with_web_ui(web_ui);
         let mut port = Port::new(memory.windows_bytes, clients)
             .with_metrics(calls)
+            .with_own_machine(self.own_machine())
             .with_max_operations(memory.max_operations())
             .with_open_files(crate::process::open_files::limit());
         if let Some(tls) = client_tls {
@@ -158,7 +165,7 @@ impl ServiceDependencies<'_> {
     fn client_services(&self, budgets: &Budgets, gate: Gate, calls: &RunningCalls) -> Services {
         let Self { settings, scheduler, logs, .. } = *self;
         let dispatch = scheduler.dispatch();
-        let execution = execution_settings(settings, scheduler, self.identities);
+        let execution = execution_settings(settings, scheduler);
         let for_clients = bbb_grpc::Settings {
             client_results: settings.client_results,
             exec_enabled: execution.enabled,
@@ -270,6 +277,7 @@ impl ServiceDependencies<'_> {
     fn operator_routes(
         &self,
         gate: Gate,
+        bound: SocketAddr,
         calls: CallMetrics,
         tool_caches: Arc<ToolCaches>,
     ) -> Router {
@@ -296,7 +304,7 @@ impl ServiceDependencies<'_> {
             .merge(self.health.routes())
             .merge(addresses::routes(self.cluster.map(|(membership, _)| membership.view())))
             .merge(self.images.routes(gate.clone(), Arc::clone(self.distrust)))
-            .merge(identities::routes(gate.clone(), settings, self.scheduler.clone()))
+            .merge(identities::routes(gate.clone(), settings, bound, self.scheduler.clone()))
             .merge(distrust::cutoff_routes(
                 Arc::clone(self.distrust),
                 self.audit.clone(),
@@ -320,31 +328,13 @@ impl ServiceDependencies<'_> {
 pub(crate) fn execution_settings(
     settings: &Settings,
     scheduler: &SchedulerHandle,
-    identities: Option<&Arc<Identities>>,
 ) -> ExecutionSettings {
     ExecutionSettings {
         action_timeout: settings.action_timeout,
         max_action_timeout: settings.max_action_timeout,
-        // A node without slots still accepts actions if other members or external workers can run
-        // them.
-        enabled: settings.worker_slots > 0
-            || matches!(scheduler, SchedulerHandle::Cluster(_))
-            || identities.is_some_and(|it| it.admits_workers()),
+        // A node without slots still accepts actions if other members can run them.
+        enabled: settings.worker_slots > 0 || matches!(scheduler, SchedulerHandle::Cluster(_)),
     }
-}
-
-fn access_rules(settings: &Settings) -> anyhow::Result<AccessRules> {
-    let flags = &settings.access;
-    let headers = |headers: &[RequiredHeader]| -> Result<Vec<_>, _> {
-        headers.iter().map(|header| format!("{}={}", header.name, header.value).parse()).collect()
-    };
-    Ok(AccessRules {
-        writers: headers(&flags.writers).context("--required_header")?,
-        readers: headers(&flags.readers).context("--read_only_header")?,
-        anonymous_reads: flags.anonymous_reads,
-        certificate_writers: flags.certificate_writers.clone(),
-        open_pages: settings.web_ui.mode == WebUiMode::Open,
-    })
 }
 
 /// The blob size limit. With a bucket, a blob need not fit into the local cache.

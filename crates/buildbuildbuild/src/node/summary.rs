@@ -6,6 +6,7 @@ mod actions;
 
 use std::net::SocketAddr;
 
+use bbb_access::INVITE_COMMAND;
 use bbb_bucket::GUARANTEED_LIFETIME_WITH_LIMIT;
 use bbb_platform::decimal::format_bytes;
 
@@ -13,9 +14,7 @@ pub(crate) use actions::WorkerCapabilities;
 pub(crate) use actions::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy};
 
 use crate::flags::{BucketFlags, ClusterFlags, Settings, WebUiMode, format_duration};
-use crate::health::open_ports::{
-    open_cluster_warning, open_executor_warning, unreachable_port_warning,
-};
+use crate::health::open_ports::{open_executor_warning, unreachable_port_warning};
 
 /// The last line of an unoptimized build's summary.
 const DEBUG_BUILD: &str = "this is a debug build: good for trying out, but not for measuring; \
@@ -52,6 +51,7 @@ pub(crate) fn summary(
     let cluster = settings.cluster.as_ref().zip(bound.gossip);
     lines.extend(cluster.map(|(cluster, gossip)| cluster_line(cluster, gossip, bound.port)));
     lines.push(client_line(settings, bound.port));
+    lines.extend(invitation_line(settings, bound.port));
     if slots == 0 {
         lines.push(format!(
             "to run actions here too, start it with --worker_slots={} (this machine has {} cores)",
@@ -61,9 +61,6 @@ pub(crate) fn summary(
     lines.extend(web_ui_line(settings, bound.port));
     lines.extend(last_lines(settings));
     let mut warnings = Vec::from_iter(open_executor_warning(settings, bound.port));
-    warnings.extend(
-        cluster.and_then(|(cluster, gossip)| open_cluster_warning(settings, cluster, gossip)),
-    );
     warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port_warning(cluster, bound.port)));
     Summary { lines, warnings }
 }
@@ -112,10 +109,7 @@ fn last_lines(settings: &Settings) -> impl Iterator<Item = String> {
 /// Where clients find the node, and what they need.
 fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     let role = if settings.accepts_actions() { "executor" } else { "cache" };
-    let header = settings
-        .access
-        .client_header()
-        .map_or(String::new(), |(name, value)| format!(" --remote_header={name}=<{value}>"));
+    let header = header_option(settings, "remote_header");
     let certificate = if settings.has_client_ca() {
         " --tls_client_certificate=<signed by --tls_client_ca> --tls_client_key=<its key>"
     } else {
@@ -127,14 +121,30 @@ fn client_line(settings: &Settings, bound: SocketAddr) -> String {
     )
 }
 
+/// Bazel's `option` with the header that a client on this machine must send, if any.
+fn header_option(settings: &Settings, option: &str) -> String {
+    let header = settings.access.client_header().filter(|_| !settings.access.is_default());
+    header.map_or(String::new(), |(name, value)| format!(" --{option}={name}=<{value}>"))
+}
+
+/// How other machines get in, on a node without any setting for access.
+fn invitation_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
+    let is_found_by_default = bound.port() == bbb_client::DEFAULT_PORT && settings.tls.is_none();
+    let server = if is_found_by_default {
+        String::new()
+    } else {
+        format!(" --server={}", settings.grpc_url(bound))
+    };
+    (settings.access.is_default() && !bound.ip().is_loopback()).then(|| {
+        format!("other machines need a token; make one here with: {INVITE_COMMAND}{server}")
+    })
+}
+
 /// The URL of the web UI, and the Bazel flags that make a build appear there.
 fn web_ui_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
     let url = settings.web_ui_url(bound);
     let backend = settings.grpc_url(bound);
-    let header = settings
-        .access
-        .client_header()
-        .map_or(String::new(), |(name, value)| format!(" --bes_header={name}=<{value}>"));
+    let header = header_option(settings, "bes_header");
     (settings.web_ui.mode != WebUiMode::Off).then(|| {
         format!("shows builds at {url}/ if you add: --bes_backend={backend} --bes_results_url={url}/i/{header}")
     })
@@ -143,7 +153,7 @@ fn web_ui_line(settings: &Settings, bound: SocketAddr) -> Option<String> {
 /// Which cluster the node is part of, and where others reach it.
 fn cluster_line(cluster: &ClusterFlags, gossip: SocketAddr, port: SocketAddr) -> String {
     let trust = match cluster.secret_keys.len() {
-        0 => "open".to_owned(),
+        0 => "encrypted with the key in its bucket".to_owned(),
         1 => "encrypted with its key".to_owned(),
         keys => format!("encrypted with the first of its {keys} keys"),
     };
@@ -211,13 +221,22 @@ mod tests {
         assert!(lines[0].ends_with("node builder-0f3a: runs no actions"), "{lines:?}");
         assert_eq!(lines[1], "keeps up to 12.5 GiB in /var/cache/b, and 2 GiB in memory");
         assert!(lines[2].contains("--remote_cache=grpc://10.1.2.3:1234 //..."), "{lines:?}");
-        assert!(lines[3].contains("--worker_slots=4"), "{lines:?}");
+        let invite = "make one here with: buildbuildbuild token create dev/NAME --invitation";
+        assert!(lines[3].ends_with(invite), "{lines:?}");
+        assert!(lines[4].contains("--worker_slots=4"), "{lines:?}");
         assert_eq!(lines.last().unwrap().contains("not for measuring"), cfg!(debug_assertions));
         assert!(warnings.is_empty());
     }
 
     #[test]
     fn an_open_executor_warns_unless_it_is_on_loopback() {
+        let closed = summarize(slots("4"), "10.1.2.3:80");
+        assert!(
+            closed.lines[3].ends_with("--invitation --server=grpc://10.1.2.3:80"),
+            "{closed:?}"
+        );
+        assert!(closed.warnings.is_empty());
+        let slots = |count| Flags { allow_anyone: Some("true".to_owned()), ..slots(count) };
         let open = summarize(slots("4"), "10.1.2.3:1234");
         assert!(open.lines[0].ends_with("runs 4 actions at a time"), "{open:?}");
         assert!(open.lines[2].contains("--remote_executor=grpc://10.1.2.3:1234"), "{open:?}");
@@ -257,10 +276,10 @@ mod tests {
         };
         let open = summarize(tls(None), "10.1.2.3:1234");
         assert!(open.lines[2].contains("=grpcs://10.1.2.3:1234 //..."), "{open:?}");
-        assert_eq!(open.warnings.len(), 1);
+        assert!(open.lines[3].ends_with("--server=grpcs://10.1.2.3:1234"), "{open:?}");
         let guarded = summarize(tls(Some("a")), "10.1.2.3:1234");
         assert!(guarded.lines[2].contains("--tls_client_certificate=<signed by"), "{guarded:?}");
-        assert!(guarded.warnings.is_empty());
+        assert!(guarded.warnings.is_empty() && !format!("{guarded:?}").contains("token"));
     }
 
     #[test]
@@ -282,26 +301,14 @@ mod tests {
             secret_key: key.map(str::to_owned),
             ..Flags::default()
         };
-        let open = summarize(cluster(None), "10.1.2.3:1234");
-        let line = "part of the cluster default_cluster, which is open; other nodes reach it at 192.0.2.1:7946 (gossip, \
-                    UDP) and 192.0.2.1:1234 (TCP)";
-        assert_eq!(open.lines[3], line);
-        assert!(
-            open.warnings[0].contains("10.1.2.3:1234 can run commands on the machines of this"),
-            "{open:?}"
-        );
-        assert!(
-            open.warnings[1].starts_with("no --secret_key: anyone who can reach 192.0.2.1:7946"),
-            "{open:?}"
-        );
-        assert!(!open.warnings[1].contains("bypassing client authentication"), "{open:?}");
-        assert!(open.lines[4].contains("--remote_executor=grpc://"), "{open:?}");
-        let required_header = vec!["x-key=v".to_owned()];
-        let guarded = summarize(Flags { required_header, ..cluster(None) }, "10.1.2.3:1234");
-        assert!(guarded.warnings[0].contains(", bypassing client authentication."), "{guarded:?}");
+        let plain = summarize(cluster(None), "10.1.2.3:1234");
+        let line = "part of the cluster default_cluster, which is encrypted with the key in its bucket; other nodes \
+                    reach it at 192.0.2.1:7946 (gossip, UDP) and 192.0.2.1:1234 (TCP)";
+        assert_eq!(plain.lines[3], line);
+        assert!(plain.lines[4].contains("--remote_executor=grpc://"), "{plain:?}");
         let sealed = summarize(cluster(Some(KEY)), "10.1.2.3:1234");
         assert!(sealed.lines[3].contains("which is encrypted with its key;"), "{sealed:?}");
-        assert_eq!(sealed.warnings.len(), 1, "{sealed:?}");
+        assert!(plain.warnings.is_empty() && sealed.warnings.is_empty(), "{sealed:?}");
         assert!(!format!("{sealed:?}").contains(KEY));
         let unreachable = summarize(cluster(Some(KEY)), "127.0.0.1:1234");
         assert!(

@@ -59,7 +59,8 @@ pub(crate) async fn start(
     let mut port = Port::new(
         WINDOW_BYTES,
         Services::only_web_ui(router).with_health(node.health.healthz.clone()),
-    );
+    )
+    .with_own_machine(node.own_machine());
     if let Some(tls) = tls {
         port = port.with_client_tls(tls);
     }

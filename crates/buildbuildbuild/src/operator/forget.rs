@@ -61,11 +61,7 @@ async fn handle(
         let detail =
             if kind == "build" { format!("the build {name}") } else { "a user".to_owned() };
         data.audit
-            .record(
-                &crate::operator::route_rules::caller(&headers, &extensions),
-                AuditEvent::Forget,
-                &detail,
-            )
+            .record(&crate::operator::route_rules::caller(&extensions), AuditEvent::Forget, &detail)
             .await;
     }
     match outcome {

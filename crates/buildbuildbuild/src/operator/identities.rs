@@ -1,7 +1,7 @@
-//! Loads `--policy` and the stored tokens at startup, and serves the routes below `/access`, which
+//! Loads the policy and the stored tokens at startup, and serves the routes below `/access`, which
 //! the subcommands `token`, `whoami`, `login` and `logout` call.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
 use axum::{
@@ -10,7 +10,9 @@ use axum::{
     http::{Extensions, HeaderMap, StatusCode},
     routing::get,
 };
-use bbb_access::{Audit, DistrustedWriters, Error, Gate, Identities, Identity, Rights};
+use bbb_access::{
+    AccessRules, Audit, Error, Gate, INVITE_COMMAND, Identities, Identity, PolicySource, Rights,
+};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
@@ -18,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    flags::{Settings, WebUiMode},
+    flags::{RequiredHeader, Settings, WebUiMode},
     node::{data::shared_folder, scheduler_handle::SchedulerHandle},
     operator::{confirmation::Propagation, route_rules::caller},
 };
@@ -29,40 +31,57 @@ pub(crate) const FOLDER: &str = "access/v1";
 
 pub(crate) type HttpError = (StatusCode, String);
 
-/// The identities, which are `None` without `--policy`, and the distrusted writers, which every
-/// node obeys.
 pub(crate) async fn start(
     settings: &Settings,
     bucket: Option<&Arc<Bucket>>,
     disk: &Disk,
     audit: Audit,
     tasks: &TaskGroup,
-) -> anyhow::Result<(Option<Arc<Identities>>, DistrustedWriters)> {
+) -> anyhow::Result<Arc<Identities>> {
     let (store, on_disk) = shared_folder(bucket, disk, FOLDER)
         .context("cannot use the folder for tokens (--cache_dir)")?;
-    let Some(path) = settings.access.policy.clone() else {
-        let writers = DistrustedWriters::open(store, on_disk).await;
-        return Ok((
-            None,
-            writers.with_context(|| format!("cannot read the distrusted writers in {FOLDER}"))?,
-        ));
-    };
-    let identities = Identities::start(path, store, on_disk, audit, tasks).await;
-    let identities = identities.context("cannot use --policy")?;
-    let writers = identities.writers();
-    Ok((Some(identities), writers))
+    let identities = Identities::start(access_rules(settings)?, store, on_disk, audit, tasks).await;
+    identities.map_err(|error| match error {
+        Error::Invalid(_) => anyhow::Error::new(error).context("cannot use --policy"),
+        Error::Unavailable(_) => anyhow::Error::new(error)
+            .context(format!("cannot read the tokens and the distrusted writers in {FOLDER}")),
+    })
 }
 
-pub(crate) fn routes(gate: Gate, settings: &Settings, scheduler: SchedulerHandle) -> Router {
+fn access_rules(settings: &Settings) -> anyhow::Result<AccessRules> {
+    let flags = &settings.access;
+    let headers = |headers: &[RequiredHeader]| -> Result<Vec<_>, _> {
+        headers.iter().map(|header| format!("{}={}", header.name, header.value).parse()).collect()
+    };
+    Ok(AccessRules {
+        policy: flags.policy.clone(),
+        allows_anyone: flags.allows_anyone,
+        writers: headers(&flags.writers).context("--required_header")?,
+        readers: headers(&flags.readers).context("--read_only_header")?,
+        anonymous_reads: flags.anonymous_reads,
+        certificate_writers: flags.certificate_writers.clone(),
+        open_pages: settings.web_ui.mode == WebUiMode::Open,
+    })
+}
+
+/// `bound` is the address of the node's port.
+pub(crate) fn routes(
+    gate: Gate,
+    settings: &Settings,
+    bound: SocketAddr,
+    scheduler: SchedulerHandle,
+) -> Router {
+    let own_url = settings.grpc_url(bound);
     let pages = &settings.web_ui;
     let has_own_address = pages.public_url.is_some() || pages.listen.is_some();
     let web_ui_url = has_own_address.then(|| settings.web_ui_url(settings.listen));
     let web_ui_url = (pages.mode != WebUiMode::Off).then(|| web_ui_url.unwrap_or_default());
     let pages = web_ui_url.clone();
     let is_for_actions = settings.worker_slots > 0 || settings.cluster.is_some();
-    // What `login` must know to write Bazel's lines.
-    let client = async move |headers: HeaderMap, extensions: Extensions| {
-        let rights = caller(&headers, &extensions).identity().map(Identity::rights_anywhere);
+    // What `login` must know to write Bazel's lines, and `token` to write an invitation.
+    let client = async move |extensions: Extensions| {
+        let caller = caller(&extensions);
+        let rights = caller.identity().map(Identity::rights_anywhere);
         let may = |right| rights.is_some_and(|rights| rights.allows_any(right));
         // A single node without slots is only a cache, unless it has external workers.
         let has_workers = is_for_actions
@@ -72,6 +91,7 @@ pub(crate) fn routes(gate: Gate, settings: &Settings, scheduler: SchedulerHandle
             "uploads": may(Rights::UPLOAD),
             "sends_events": may(Rights::EVENTS),
             "web_ui": pages,
+            "server": caller.is_own_machine().then_some(own_url),
         }))
     };
     let sign_in_pages = async move |State(gate): State<Gate>| {
@@ -89,9 +109,8 @@ pub(crate) fn routes(gate: Gate, settings: &Settings, scheduler: SchedulerHandle
 }
 
 pub(crate) fn identities(gate: &Gate) -> Result<&Identities, HttpError> {
-    let missing =
-        || (StatusCode::NOT_FOUND, "this node has no --policy, and so no identities\n".to_owned());
-    Ok(gate.authenticator().identities().ok_or_else(missing)?)
+    let missing = "this node has no --policy, and its flags for access leave it no identities\n";
+    Ok(gate.authenticator().identities().ok_or((StatusCode::NOT_FOUND, missing.to_owned()))?)
 }
 
 pub(crate) fn http_error(error: Error) -> HttpError {
@@ -114,9 +133,17 @@ async fn whoami(
         Err(Error::Invalid(why)) => return Err((StatusCode::UNAUTHORIZED, why + "\n")),
         outcome => outcome.map_err(http_error)?,
     };
-    let Some(identity) = caller.identity() else {
+    let Some(identity) = caller.identity().filter(|identity| !identity.name().is_empty()) else {
         let rights = gate.policy().rights_everywhere(&caller);
-        return Ok(format!("This node has no --policy. Its flags give you: {rights}.\n"));
+        return Ok(match gate.authenticator().source() {
+            PolicySource::Default if caller.is_own_machine() => {
+                format!("You are on the node's own machine, which gives you: {rights}.\n")
+            }
+            PolicySource::Default => format!(
+                "You have no token, and so {rights}. On a node's machine, `{INVITE_COMMAND}` makes one.\n"
+            ),
+            _ => format!("This node has no --policy. Its flags give you: {rights}.\n"),
+        });
     };
     let mut text = identity.to_string();
     for unused in gate.authenticator().unused_credentials(&caller, &headers, &client).await {
@@ -152,11 +179,10 @@ async fn list(State(gate): State<Gate>) -> Result<Json<Value>, HttpError> {
 
 async fn create(
     State(gate): State<Gate>,
-    headers: HeaderMap,
     extensions: Extensions,
     Query(TokenQuery { name, expires_in }): Query<TokenQuery>,
 ) -> Result<String, HttpError> {
-    let by = caller(&headers, &extensions);
+    let by = caller(&extensions);
     let token = identities(&gate)?.create_token(&by, &name, expires_in.as_deref()).await;
     Ok(token.map_err(http_error)? + "\n")
 }
@@ -164,11 +190,10 @@ async fn create(
 async fn revoke(
     State(gate): State<Gate>,
     Extension(propagation): Extension<Propagation>,
-    headers: HeaderMap,
     extensions: Extensions,
     Query(TokenQuery { name, .. }): Query<TokenQuery>,
 ) -> Result<String, HttpError> {
-    let revoked = identities(&gate)?.revoke(&caller(&headers, &extensions), &name).await;
+    let revoked = identities(&gate)?.revoke(&caller(&extensions), &name).await;
     let lines = revoked
         .map_err(http_error)?
         .into_iter()

@@ -76,7 +76,7 @@ async fn handle(
     }
     let pull =
         parse(&query, &headers).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
-    let allowed = gate.authorize(&caller(&headers, &extensions), &pull.instance, Rights::EXECUTE);
+    let allowed = gate.authorize(&caller(&extensions), &pull.instance, Rights::EXECUTE);
     allowed.map_err(|error| (StatusCode::FORBIDDEN, error.to_string()))?;
     let image = match verb.as_str() {
         "pin" => images.local.resolve_now(&pull).await,

@@ -1,7 +1,7 @@
 //! The permissions that each HTTP route for operators needs. `docs/reference/policy.md` lists them
 //! for operators.
 
-use axum::http::{Extensions, HeaderMap, Method};
+use axum::http::{Extensions, Method};
 use bbb_access::{Caller, Rights};
 use bbb_grpc::{
     RequiredRights::{Everywhere, InRequestInstance},
@@ -37,11 +37,9 @@ pub(crate) static RULES: &[RouteRule] = &[
     (Method::DELETE, "/access/tokens", Everywhere(Rights::ADMIN)),
 ];
 
-/// The caller that the router has attached to a request, with its address also on a node that is
-/// open to all.
-pub(crate) fn caller(headers: &HeaderMap, extensions: &Extensions) -> Caller {
-    let caller = extensions.get().cloned().unwrap_or(Caller::ANONYMOUS);
-    caller.with_address(bbb_port::client::of(headers, extensions).address)
+/// The caller that the router has attached to a request.
+pub(crate) fn caller(extensions: &Extensions) -> Caller {
+    extensions.get().cloned().unwrap_or(Caller::ANONYMOUS)
 }
 
 #[cfg(test)]

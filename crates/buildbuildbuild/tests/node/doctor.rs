@@ -81,8 +81,10 @@ impl DoctorFolder {
 #[test]
 fn a_shadowed_rule_is_a_warning_with_its_line_and_the_policy_of_init_has_none() {
     let folder = DoctorFolder::new();
-    let policy = include_str!("../../src/commands/init/policy.toml");
-    let policy = policy.replace("HASH", &"0".repeat(64)).replace("METRICS", &"1".repeat(64));
+    let policy = include_str!("../../src/commands/init/policy.toml").to_owned();
+    let policy = (policy + bbb_access::DEFAULT_RULES)
+        .replace("HASH", &"0".repeat(64))
+        .replace("METRICS", &"1".repeat(64));
     folder.write("policy.toml", &format!("{policy}[[rule]]\ntoken = 'ci/pr-*'\nrights = []"));
     let mut findings = folder.findings("--policy=DIR/policy.toml");
     findings.retain(|finding| finding.starts_with("warning access"));

@@ -59,7 +59,7 @@ pub use kernel::{boot_id, sysctl};
 pub use remote_cas::{LocalBlob, RemoteCas};
 pub use replay::{ImageCommand, ImageRunner};
 pub use run::{any_git_listing, record::record_usage_error};
-pub use server::{CLUSTER_FOLDER, ServerArgs};
+pub use server::{CLUSTER_FOLDER, DEFAULT_PORT, ServerArgs};
 pub use tls::{TlsArgs, pem};
 pub use variables::{flag_of_variable, flags_from_variables};
 pub use whoami::PATH as WHOAMI_PATH;

@@ -25,7 +25,8 @@ pub const CLUSTER_FOLDER: &str = "buildbuildbuild-cluster";
 const SERVER_VARIABLE: &str = "BBB_SERVER";
 const TOKEN_VARIABLE: &str = "BBB_TOKEN";
 const DEFAULT_SERVER: &str = "grpc://127.0.0.1:1234";
-const DEFAULT_PORT: u16 = 1234;
+/// The port of a node, unless `--port` names another.
+pub const DEFAULT_PORT: u16 = 1234;
 const LOCAL_NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How to reach a node. Every subcommand that is a client has these flags.

@@ -7,6 +7,7 @@ use http::Method;
 use serde::Deserialize;
 
 use crate::{
+    address::Address,
     invitation::{Invitation, MAX_AUTHORITIES},
     server::ServerArgs,
 };
@@ -24,7 +25,7 @@ pub struct Args {
 enum TokenAction {
     /// Make a token and print it. The cluster keeps only its hash
     Create {
-        /// Its name, for which the policy file has a rule
+        /// Its name, which chooses its rule, as in dev/NAME, ci/NAME or pr/NAME
         name: String,
         /// How long it works, like 12h or 90d [default: until it is revoked]
         #[arg(long = "expires_in", value_name = "DURATION")]
@@ -63,6 +64,13 @@ struct ListedToken {
     identity: String,
     kind: String,
     expires_ms: Option<u64>,
+}
+
+/// A part of the answer of the route `/access/client`.
+#[derive(Deserialize)]
+struct NodeAddress {
+    /// The node's own address, if the caller is on its machine.
+    server: Option<String>,
 }
 
 /// Sends the request and returns the text to print.
@@ -125,7 +133,7 @@ async fn invite(
     expires_in: Option<String>,
     server: &ServerArgs,
 ) -> anyhow::Result<String> {
-    let address = server.address()?;
+    let address = address_for_others(server).await?;
     let authorities =
         if address.is_tls { server.certificates().read_authorities()? } else { Vec::new() };
     anyhow::ensure!(
@@ -135,6 +143,18 @@ async fn invite(
     );
     let token = change(Method::PUT, name, expires_in, server).await?.trim().to_owned();
     Ok(format!("{}\n", Invitation { token, server: address, authorities }))
+}
+
+/// On a node's own machine, this command reaches the node on loopback, which others cannot.
+async fn address_for_others(server: &ServerArgs) -> anyhow::Result<Address> {
+    let address = server.address()?;
+    // With TLS, only the user knows which names the certificate has.
+    if address.is_tls || !["localhost", "127.0.0.1", "[::1]"].contains(&&*address.host) {
+        return Ok(address);
+    }
+    let answer = server.connect().await?.get_text("/access/client").await?;
+    let NodeAddress { server } = serde_json::from_str(&answer)?;
+    Ok(server.as_deref().and_then(Address::of_bazel_flag).unwrap_or(address))
 }
 
 fn table(json: &str) -> anyhow::Result<String> {

@@ -12,6 +12,8 @@ pub const HAS_SECRETS_HEADER: &str = "x-bbb-has-secrets";
 pub struct Client {
     /// The remote address. Behind a load balancer, it may be the balancer's.
     pub address: Option<IpAddr>,
+    /// Whether the port has found that a program of this machine has made the connection.
+    pub is_own_machine: bool,
     /// The common name of the client's certificate.
     pub certificate_name: Option<Arc<str>>,
     /// The SHA-256 hash of that certificate.

@@ -17,10 +17,7 @@ pub(super) const CHANGE_STAMP: &str = "changed";
 /// folder becomes its store, and the copy must not count as a valid token there.
 const TOKEN_COPY_PREFIX: &str = "known-";
 
-pub(super) struct EntryRules {
-    /// A node without a policy file reads only the distrusted writers and the revocations.
-    pub(super) has_tokens: bool,
-}
+pub(super) struct EntryRules;
 
 impl ListRules for EntryRules {
     type Entry = AccessEntry;
@@ -37,7 +34,7 @@ impl ListRules for EntryRules {
     }
 
     fn includes(&self, name: &str) -> bool {
-        is_distrust(name) || is_revocation(name) || self.has_tokens && name != CHANGE_STAMP
+        name != CHANGE_STAMP
     }
 
     /// Distrusted writers and revocations stay in force without their objects, because a bucket on

@@ -1,4 +1,4 @@
-//! Chooses among several credentials in one request, on a node with a policy file.
+//! Chooses among several credentials in one request.
 //!
 //! Bazel sends the headers of a `.bazelrc` in addition to the token of a CI job or a person. The
 //! order of precedence is: a token in `Authorization`, a token in another header, a shared secret
@@ -28,17 +28,16 @@ impl Authenticator {
         headers: &HeaderMap,
         client: &Client,
     ) -> Vec<String> {
-        let Some(identities) = &self.identities else { return Vec::new() };
         let mut unused = Vec::new();
-        for token in self.tokens(identities, headers).take(1 + MAX_NAMED_TOKENS) {
-            let name = name_of(identities, token, client).await;
+        for token in self.tokens(headers).take(1 + MAX_NAMED_TOKENS) {
+            let name = name_of(&self.identities, token).await;
             if name != caller.name() {
                 unused.push(format!("{name} in the header {}", token.header));
             }
         }
         let secrets = self.secrets.iter().filter(|it| it.header.is_in(headers));
-        for secret in secrets.filter(|it| &**it.identity.name() != caller.name()) {
-            let name = secret.identity.name();
+        for secret in secrets.filter(|it| it.identity() != caller.name()) {
+            let name = secret.identity();
             unused.push(format!("{name} in the header {}", secret.header.name()));
         }
         if let Some(name) = &client.certificate_name
@@ -56,11 +55,9 @@ impl Authenticator {
     /// one is meant.
     pub(super) async fn chosen_token<'a>(
         &self,
-        identities: &Identities,
         headers: &'a HeaderMap,
-        client: &Client,
     ) -> Result<Option<&'a [u8]>, Error> {
-        let mut tokens = self.tokens(identities, headers);
+        let mut tokens = self.tokens(headers);
         let Some(first) = tokens.next() else { return Ok(None) };
         let same_rank: Vec<_> = tokens
             .filter(|other| {
@@ -68,22 +65,18 @@ impl Authenticator {
             })
             .collect();
         for other in same_rank {
-            Box::pin(refuse_unless_same_identity(identities, [first, other], client)).await?;
+            Box::pin(refuse_unless_same_identity(&self.identities, [first, other])).await?;
         }
         Ok(Some(first.value))
     }
 
     /// The values that claim to be tokens of the cluster or of one of its issuers, those in
     /// `Authorization` first.
-    fn tokens<'a>(
-        &self,
-        identities: &Identities,
-        headers: &'a HeaderMap,
-    ) -> impl Iterator<Item = TokenHeader<'a>> {
+    fn tokens<'a>(&self, headers: &'a HeaderMap) -> impl Iterator<Item = TokenHeader<'a>> {
         token_headers::all(headers).filter(move |it| {
             let is_secret =
                 |text| self.secrets.iter().any(|secret| secret.header.is_carried_by(text));
-            !is_secret(it.value) && identities.recognises(it.value)
+            !is_secret(it.value) && self.identities.recognises(it.value)
         })
     }
 }
@@ -91,29 +84,27 @@ impl Authenticator {
 async fn refuse_unless_same_identity(
     identities: &Identities,
     [one, other]: [TokenHeader<'_>; 2],
-    client: &Client,
 ) -> Result<(), Error> {
-    let verified =
-        async |token: TokenHeader<'_>| match identities.identify(Some(token.value), client).await {
-            Err(fault @ Error::Unavailable(_)) => Err(fault),
-            outcome => Ok(outcome),
-        };
+    let verified = async |token: TokenHeader<'_>| match identities.identify(token.value).await {
+        Err(fault @ Error::Unavailable(_)) => Err(fault),
+        outcome => Ok(outcome),
+    };
     if verified(one).await? == verified(other).await? {
         return Ok(());
     }
     Err(Error::Invalid(format!(
         "the request has two credentials, {} in the header {} and {} in the header {}; send only one \
          (Bazel sends every --remote_header and --bes_header, also those of .bazelrc)",
-        name_of(identities, one, client).await,
+        name_of(identities, one).await,
         one.header,
-        name_of(identities, other, client).await,
+        name_of(identities, other).await,
         other.header
     )))
 }
 
-async fn name_of(identities: &Identities, token: TokenHeader<'_>, client: &Client) -> String {
-    match identities.identify(Some(token.value), client).await {
-        Ok((_, identity)) => identity.name().to_string(),
+async fn name_of(identities: &Identities, token: TokenHeader<'_>) -> String {
+    match identities.identify(token.value).await {
+        Ok(identity) => identity.name().to_string(),
         Err(why) => format!("a token that is refused ({why})"),
     }
 }

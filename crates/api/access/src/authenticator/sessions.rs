@@ -4,7 +4,7 @@ use bbb_rows::AuditEvent;
 use http::HeaderMap;
 
 use super::{Authenticator, SESSION_COOKIE, SharedSecret, cookies};
-use crate::{Audit, Caller, Error, signed_token::TokenPurpose};
+use crate::{Audit, Caller, Error, Identity, Rights, signed_token::TokenPurpose};
 
 /// A browser has one session cookie, or a few if other hosts of its domain set one too.
 const MAX_COOKIES: usize = 4;
@@ -12,7 +12,7 @@ const MAX_COOKIES: usize = 4;
 impl Authenticator {
     /// The expiry to give a new session that may last until `latest`.
     pub fn session_expiry(&self, latest: u64) -> u64 {
-        self.sign_outs.as_ref().map_or(latest, |all| all.unused_expiry(latest))
+        self.identities.sign_outs().unused_expiry(latest)
     }
 
     /// Ends the sessions whose cookies are in `headers`. The credential with which a session began
@@ -26,26 +26,23 @@ impl Authenticator {
         headers: &HeaderMap,
         now: u64,
     ) -> Result<(), Error> {
-        let Some(sign_outs) = &self.sign_outs else { return Ok(()) };
         for cookie in self.session_cookies(headers).take(MAX_COOKIES).collect::<Vec<_>>() {
             let caller = match self.token_session(cookie, now).await {
                 Some(caller) => caller.with_address(visitor.address),
                 None => match self.secret_of(cookie, now) {
                     Some(secret) => {
-                        Caller { identity: Some(secret.identity.clone()), ..visitor.clone() }
+                        let identity = Identity::fixed(secret.identity(), Rights::NONE);
+                        Caller { identity: Some(identity.into()), ..visitor.clone() }
                     }
                     None => continue,
                 },
             };
-            match &self.identities {
+            if self.identities.signed_in_until(&caller).is_some() {
                 // A session from the issuer is stored, so it is deleted instead.
-                Some(identities) if identities.signed_in_until(&caller).is_some() => {
-                    identities.sign_out(&caller, headers).await?;
-                }
-                _ => {
-                    sign_outs.add(cookie, caller.name()).await?;
-                    audit.record(&caller, AuditEvent::SignedOut, "browser").await;
-                }
+                self.identities.sign_out(&caller, headers).await?;
+            } else {
+                self.identities.sign_outs().add(cookie, caller.name()).await?;
+                audit.record(&caller, AuditEvent::SignedOut, "browser").await;
             }
         }
         Ok(())
@@ -56,7 +53,7 @@ impl Authenticator {
         &'a self,
         headers: &'a HeaderMap,
     ) -> impl Iterator<Item = &'a str> {
-        let has_ended = |cookie| self.sign_outs.as_ref().is_some_and(|all| all.contains(cookie));
+        let has_ended = |cookie| self.identities.sign_outs().contains(cookie);
         cookies(headers, SESSION_COOKIE).filter(move |cookie| !has_ended(*cookie))
     }
 
@@ -67,8 +64,8 @@ impl Authenticator {
 
     /// The visitor whose session began with a token or at the issuer.
     pub(super) async fn token_session(&self, cookie: &str, now: u64) -> Option<Caller> {
-        let visitor = self.identities.as_ref()?.session(cookie, now).await?;
+        let visitor = self.identities()?.session(cookie, now).await?;
         // That call may have read the store, and so have learnt of the sign-out.
-        self.sign_outs.as_ref().is_none_or(|all| !all.contains(cookie)).then_some(visitor)
+        (!self.identities.sign_outs().contains(cookie)).then_some(visitor)
     }
 }

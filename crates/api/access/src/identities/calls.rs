@@ -18,8 +18,9 @@ use crate::{
     caller::{Caller, Credential},
     entries::{TOKEN_PREFIX, TokenHash, now},
     identity::Identity,
-    policy_file::Subject,
+    policy_file::{Subject, Tokenless, built_in::Proof},
     rights::Rights,
+    rules::PolicySource,
     token_headers,
 };
 
@@ -77,9 +78,13 @@ impl Identities {
         self.sealed_call_token(credential, client.certificate_fingerprint, instance, lifetime)
     }
 
-    /// A token with which a spare runner reads `instance`. `None` while the cluster's secret is
-    /// missing, or if the name would be a pattern for other instances too.
+    /// A token with which a spare runner reads `instance`. It is empty in a cluster without tokens.
+    /// `None` while the cluster's secret is missing, or if the name would be a pattern for other
+    /// instances too.
     pub fn spare_token(&self, instance: &InstanceName, lifetime: Duration) -> Option<String> {
+        if self.source() == PolicySource::Flags {
+            return Some(String::new());
+        }
         if instance.as_str().contains('*') {
             return None;
         }
@@ -115,16 +120,18 @@ impl Identities {
         let certificate_fingerprint = token.certificate_fingerprint;
         self.check_certificate(&Client { certificate_fingerprint, ..Client::default() })?;
         let identify = |subject| Ok((self.policy().identify(subject)?, u64::MAX));
+        let tokenless = |proof, name| {
+            let client = Tokenless::new(proof, name);
+            Ok((self.policy().identify(Subject::Tokenless(&client))?, u64::MAX))
+        };
         let (mut identity, until) = match &token.caller {
-            CallerCredential::Anonymous => identify(Subject::Anonymous),
-            CallerCredential::Header => {
-                Ok((Identity::of_header("required", Rights::ALL), u64::MAX))
-            }
-            CallerCredential::Certificate(name) => identify(Subject::Certificate(name)),
+            CallerCredential::Anonymous => tokenless(Proof::Nothing, None),
+            CallerCredential::Header => tokenless(Proof::RequiredHeader, None),
+            CallerCredential::Certificate(name) => tokenless(Proof::Nothing, Some(name)),
             CallerCredential::Token(hash) => self.identify_token(TokenHash(*hash)).await,
             CallerCredential::Issuer(name, claims) => identify(Subject::Claims(name, claims)),
             CallerCredential::Spare => {
-                let mut identity = Identity::of_header("spare", Rights::READ.with(Rights::RUN));
+                let mut identity = Identity::fixed("header:spare", Rights::READ.with(Rights::RUN));
                 for grant in &mut identity.grants {
                     grant.instances = [token.instance.clone()].into();
                 }
@@ -147,5 +154,5 @@ impl Identities {
 
 /// The accepting node does not know which worker gets a call, so the seal names none.
 fn any_worker() -> Identity {
-    Identity::of_header("call", Rights::NONE)
+    Identity::fixed("header:call", Rights::NONE)
 }

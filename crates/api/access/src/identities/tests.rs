@@ -173,13 +173,12 @@ async fn a_token_is_named_by_its_name_its_identity_or_its_id_also_once_it_is_rev
 #[tokio::test]
 async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_token() {
     let store = Arc::new(InMemory::new());
-    let writers = DistrustedWriters::open(store.clone(), None).await.unwrap();
-    assert!(store.list_with_delimiter(None).await.unwrap().objects.is_empty());
+    let writers = Rig::with(store.clone(), crate::AccessRules::open()).await.identities.writers();
     let rig = start(store).await;
     let bare = DistrustedWriter { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
     rig.identities.access_store.put_distrusted(bare).await.unwrap();
     let cutoff = async || {
-        writers.refresh().await.unwrap();
+        writers.catch_up().await.unwrap();
         writers.cutoff_for(&Provenance { identity: "token:ci".into(), ..Provenance::default() })
     };
     assert_eq!(cutoff().await, SystemTime::UNIX_EPOCH + Duration::from_nanos(7));

@@ -16,6 +16,7 @@ use crate::{
     },
     identity::{Identity, qualified_name},
     policy_file::Subject,
+    rules::PolicySource,
     signed_token::TokenPurpose,
 };
 
@@ -100,9 +101,11 @@ impl Identities {
         });
         let expires = lifetime.transpose()?.map(expiry_after);
         if !self.policy().identify(Subject::Token(name))?.has_own_rule() {
-            let what = format!(
-                "no rule of the policy is for the token {name:?}; add one, or choose a name that a rule has"
-            );
+            let advice = match self.source() {
+                PolicySource::File => "add one, or choose a name that a rule has",
+                _ => "begin its name with dev/, ci/, pr/, worker/, metrics/ or admin/",
+            };
+            let what = format!("no rule of the policy is for the token {name:?}; {advice}");
             return Err(Error::Invalid(what));
         }
         let hash = TokenHash::of(&token);
@@ -119,6 +122,26 @@ impl Identities {
             .record(by, AuditEvent::TokenCreated, &format!("token:{name}, id {}", hash.id()))
             .await;
         Ok(token)
+    }
+
+    /// Whether the cluster has issued any token that is, or lately was, valid.
+    pub fn has_issued_tokens(&self) -> bool {
+        let snapshot = self.access_store.snapshot();
+        !snapshot.tokens.is_empty() || !snapshot.revoked.is_empty()
+    }
+
+    /// Whether external workers may attach: the policy file has a rule for them, or without such a
+    /// file, one of them has a token.
+    pub fn expects_workers(&self) -> bool {
+        let policy = self.policy();
+        if policy.source == PolicySource::File {
+            return policy.admits_workers();
+        }
+        let may_work = |token: &StoredToken| {
+            let identity = policy.identify(Subject::Token(&token.name));
+            identity.is_ok_and(|identity| identity.work_rule().is_some())
+        };
+        self.access_store.snapshot().tokens.values().any(may_work)
     }
 
     /// All tokens that are not revoked, by identity and age.

@@ -25,6 +25,7 @@ use crate::{
     entries::{TokenHash, check_token_name},
     identity::{Allowance, BUILT_IN_KINDS},
     rights::Rights,
+    rules::PolicySource,
 };
 
 const DEFAULT_SCOPE_LIFETIME: Duration = Duration::from_hours(14 * 24);
@@ -81,6 +82,8 @@ impl RawFile {
         }
         let rules = self.rule.iter().map(|raw| rule(raw, line_of(raw.span().start), &issuers));
         Ok(PolicyFile {
+            source: PolicySource::File,
+            flag_rules: Vec::new(),
             rules: rules.collect::<Result<_, _>>()?,
             sign_in: self.sign_in.map(|raw| sign_in(raw, &issuers)).transpose()?,
             revoked_certificates: self

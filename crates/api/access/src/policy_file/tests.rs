@@ -199,7 +199,11 @@ fn the_first_rule_that_covers_an_instance_decides() {
     assert_eq!(["a/x", "a/secret", "b"].map(|name| pages.contains(name)), [true, false, false]);
     let text = identity.to_string();
     assert!(text.contains("In all other instances, by the rule at line 44: read.\n"), "{text}");
-    assert!(!identify(Subject::Certificate("a/ci")).unwrap().has_own_rule());
+    assert!(
+        !identify(Subject::Tokenless(&Tokenless::new(Proof::Nothing, Some("a/ci"))))
+            .unwrap()
+            .has_own_rule()
+    );
 }
 
 #[test]
@@ -222,7 +226,12 @@ In all other instances, by the rule at line 2: read, execute.
 fn a_name_has_at_most_512_bytes_and_no_control_characters() {
     let longest = "a".repeat(512 - "certificate:".len());
     let names = [&*longest, &format!("{longest}a"), "\tremoved"];
-    assert_eq!(names.map(|it| identify(Subject::Certificate(it)).is_ok()), [true, false, false]);
+    assert_eq!(
+        names
+            .map(|it| identify(Subject::Tokenless(&Tokenless::new(Proof::Nothing, Some(it))))
+                .is_ok()),
+        [true, false, false]
+    );
 }
 
 #[test]

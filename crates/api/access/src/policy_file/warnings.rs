@@ -88,7 +88,7 @@ fn never_matching(rule: &Rule) -> Vec<Mistake> {
         found.extend(wrong.map(|text| (format!("{text:?} in {key} can never match"), fix)));
     };
     match &rule.selector {
-        Selector::Anyone => {}
+        Selector::Anyone | Selector::BuiltIn(_) => {}
         Selector::Token(patterns) => check(
             "token",
             patterns,

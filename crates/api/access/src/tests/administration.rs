@@ -156,7 +156,9 @@ async fn distrust_covers_the_named_writers_and_its_cutoff_only_rises() {
 async fn a_node_waits_out_a_short_outage_but_does_not_start_without_the_distrusted_writers() {
     let bucket = TestBucket::simulated(SystemTime::now());
     bucket.set(Faults { outage: true, ..Faults::default() });
-    let open = || DistrustedWriters::open(bucket.clone(), None);
+    let tasks = bbb_lifecycle::TaskGroup::new("test");
+    let open =
+        || Identities::start(AccessRules::open(), bucket.clone(), None, Audit::default(), &tasks);
     let gave_up = tokio::time::timeout(Duration::from_mins(5), open()).await.unwrap();
     assert!(refusal(gave_up).contains("unavailable"));
     let recover = async {

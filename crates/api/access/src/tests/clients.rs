@@ -111,7 +111,6 @@ async fn an_administrator_removes_the_earlier_results_of_all_scopes() {
 async fn rights_and_quotas_end_at_the_instances_of_their_rule() {
     let rig = Rig::new(POLICY).await;
     let (dev, policy, other) = (rig.caller("dev").await, rig.gate.policy(), "x".parse().unwrap());
-    assert!(!policy.is_open());
     assert_eq!(policy.rights_anywhere(&dev).to_string(), "read, execute");
     assert_eq!(policy.rights_everywhere(&dev).to_string(), "no rights");
     assert_eq!(

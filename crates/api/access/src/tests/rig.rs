@@ -27,24 +27,23 @@ impl Rig {
 
     /// A node that keeps its tokens in `store`, and has `--required_header=x-key=root`.
     pub(crate) async fn on(store: Arc<dyn ObjectStore>, text: &str) -> Self {
-        let (policy, tasks) = (NamedTempFile::new().unwrap(), TaskGroup::new("test"));
+        let policy = NamedTempFile::new().unwrap();
         std::fs::write(&policy, text).unwrap();
-        let identities =
-            Identities::start(policy.path().into(), store, None, Audit::default(), &tasks);
+        let writers = vec!["x-key=root".parse().unwrap()];
+        let rules =
+            AccessRules { policy: Some(policy.path().into()), writers, ..Default::default() };
+        Self { policy, ..Self::with(store, rules).await }
+    }
+
+    /// A node with these settings.
+    pub(crate) async fn with(store: Arc<dyn ObjectStore>, rules: AccessRules) -> Self {
+        let (policy, tasks) = (NamedTempFile::new().unwrap(), TaskGroup::new("test"));
+        let identities = Identities::start(rules, store, None, Audit::default(), &tasks);
         let identities = identities.await.unwrap();
         let blobs = Arc::new(MemoryCas::default());
         let stores = blobs.stores();
         let instances = Arc::new(Instances::new(move |_| stores.clone()));
-        let rules =
-            AccessRules { writers: vec!["x-key=root".parse().unwrap()], ..Default::default() };
-        let gate = Gate::for_clients(
-            "one",
-            rules,
-            Some(identities.clone()),
-            identities.writers().sign_outs(),
-            Audit::default(),
-            instances,
-        );
+        let gate = Gate::for_clients("one", identities.clone(), Audit::default(), instances);
         Self { identities, gate, blobs, policy, _tasks: tasks }
     }
 

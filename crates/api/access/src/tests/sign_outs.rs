@@ -2,22 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_store::Instances;
 use bbb_telemetry::Client;
 use object_store::{ObjectStore, ObjectStoreExt as _, memory::InMemory};
 
 use super::rig::{Rig, header, refusal};
-use crate::{
-    AccessRules, Audit, Caller, Credential, DistrustedWriters, Gate, TokenHash, entries::now,
-};
+use crate::{AccessRules, Caller, Credential, Gate, TokenHash, entries::now};
 
 const POLICY: &str = "[[rule]]\ntoken = \"dev\"\nrights = [\"pages\"]\n";
 
-async fn without_policy(store: Arc<dyn ObjectStore>) -> Gate {
+async fn without_policy(store: Arc<dyn ObjectStore>) -> Rig {
     let rules = AccessRules { writers: vec!["x-key=root".parse().unwrap()], ..Default::default() };
-    let sign_outs = DistrustedWriters::open(store, None).await.unwrap().sign_outs();
-    let instances = Arc::new(Instances::new(|_| unreachable!()));
-    Gate::for_clients("one", rules, None, sign_outs, Audit::default(), instances)
+    Rig::with(store, rules).await
 }
 
 async fn accepts(gate: &Gate, cookie: &str) -> bool {
@@ -74,24 +69,25 @@ async fn every_spelling_of_the_cookie_ends_on_every_node_and_other_sessions_stay
 async fn nodes_without_a_policy_file_follow_too() {
     let store = Arc::new(InMemory::new());
     let (one, other) = (without_policy(store.clone()).await, without_policy(store.clone()).await);
-    let cookie = one.authenticator().sign_in("root", tomorrow()).unwrap();
-    assert!(accepts(&other, &cookie).await);
-    sign_out(&one, &cookie).await;
+    let cookie = one.gate.authenticator().sign_in("root", tomorrow()).unwrap();
+    assert!(accepts(&other.gate, &cookie).await);
+    sign_out(&one.gate, &cookie).await;
     // Later releases must find the record under this name.
     let name = TokenHash::of(cookie.split_once('-').unwrap().1).revocation_name();
     assert!(store.head(&name.into()).await.is_ok());
-    tokio::time::advance(Duration::from_secs(5)).await;
+    tokio::time::sleep(Duration::from_secs(6)).await;
     for node in [one, other, without_policy(store).await] {
-        assert!(!accepts(&node, &cookie).await);
+        assert!(!accepts(&node.gate, &cookie).await);
     }
 }
 
 #[tokio::test]
 async fn a_cookie_that_is_not_valid_stores_nothing() {
     let store = Arc::new(InMemory::new());
-    let gate = without_policy(store.clone()).await;
-    sign_out(&gate, &format!("{}-{}", tomorrow(), "0".repeat(64))).await;
-    assert_eq!(store.list_with_delimiter(None).await.unwrap().objects, []);
+    let rig = without_policy(store.clone()).await;
+    let before = store.list_with_delimiter(None).await.unwrap().objects;
+    sign_out(&rig.gate, &format!("{}-{}", tomorrow(), "0".repeat(64))).await;
+    assert_eq!(store.list_with_delimiter(None).await.unwrap().objects, before);
 }
 
 #[tokio::test(start_paused = true)]

@@ -195,7 +195,7 @@ impl Execution {
     }
 
     fn check_enabled(&self) -> Result<(), Status> {
-        if !self.settings.enabled {
+        if !self.settings.enabled && !self.gate.expects_workers() {
             let what = "no node runs actions here: start some with --worker_slots";
             return Err(status::failed_precondition(what));
         }
@@ -303,13 +303,14 @@ async fn cached_outcome(
 }
 
 /// The fair-share account that an action's slots count against: the caller's identity, or its
-/// address if it has no credential.
+/// address if it has no credential or no name.
 fn fair_share(
     caller: &Caller,
     client: &Client,
     Allowance { weight, max_slots, .. }: Allowance,
 ) -> Share {
-    let name = match caller.identity().filter(|_| caller.credential() != Credential::None) {
+    let is_known = caller.credential() != Credential::None && !caller.name().is_empty();
+    let name = match caller.identity().filter(|_| is_known) {
         Some(identity) => Arc::clone(identity.name()),
         None => client.address.map(|address| address.to_string()).unwrap_or_default().into(),
     };

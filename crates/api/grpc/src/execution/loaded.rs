@@ -32,7 +32,7 @@ pub struct Reruns {
     instances: Arc<Instances>,
     settings: ExecutionSettings,
     cache: Arc<dyn CacheStateSource>,
-    pub(super) identities: Option<Arc<Identities>>,
+    pub(super) identities: Arc<Identities>,
 }
 
 impl Reruns {
@@ -41,7 +41,7 @@ impl Reruns {
         instances: Arc<Instances>,
         settings: ExecutionSettings,
         cache: Arc<dyn CacheStateSource>,
-        identities: Option<Arc<Identities>>,
+        identities: Arc<Identities>,
     ) -> Self {
         Self { instances, settings, cache, identities }
     }
@@ -66,7 +66,7 @@ impl Rerun for Reruns {
     }
 
     fn route_without_scope(&self, submission: &mut Submission) {
-        apply_routing_policy(self.identities.as_ref(), None, submission);
+        apply_routing_policy(Some(&self.identities), None, submission);
     }
 }
 

@@ -85,12 +85,7 @@ impl Reruns {
     pub async fn spare(&self, call: &SavingCall) -> Option<Submission> {
         let restrictions = Restrictions { no_network: true, ..Restrictions::default() };
         let key = ActionKey { instance: call.instance.clone(), action: call.action, restrictions };
-        let token = match &self.identities {
-            Some(identities) => {
-                identities.spare_token(&call.instance, WARM_TIMEOUT + TOKEN_MARGIN)?
-            }
-            None => String::new(),
-        };
+        let token = self.identities.spare_token(&call.instance, WARM_TIMEOUT + TOKEN_MARGIN)?;
         let (owner, runner_key) = (SPARE.to_owned(), call.spare_key());
         let grant = CallGrant { owner, runner_key, token, ..CallGrant::default() };
         let description = Description {
@@ -109,7 +104,7 @@ impl Reruns {
             accepts_cached: false,
             ..self.load(key).await?
         };
-        apply_routing_policy(self.identities.as_ref(), None, &mut submission);
+        apply_routing_policy(Some(&self.identities), None, &mut submission);
         Some(submission)
     }
 }

@@ -130,7 +130,7 @@ async fn rig(enabled: bool) -> Rig {
         max_action_timeout: Duration::from_secs(7200),
         enabled,
     };
-    let gate = Gate::new(AccessRules::default(), Arc::clone(&instances));
+    let gate = Gate::new(AccessRules::open(), Arc::clone(&instances));
     let service = Execution::new(gate.clone(), Arc::clone(&dispatch), settings);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();

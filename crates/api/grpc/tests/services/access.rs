@@ -95,7 +95,11 @@ impl Rig {
         let disk = Disk::open(DiskSettings::new(folder.path(), 1 << 30), &tasks).unwrap();
         let (memory_stores, instances) = memory_stores();
         let assets = assets(Arc::clone(&instances), disk, &tasks);
-        let gate = Gate::with_policy(Authenticator::default(), ByInstanceName, instances);
+        let gate = Gate::with_policy(
+            Authenticator::of_flags(bbb_access::AccessRules::open()),
+            ByInstanceName,
+            instances,
+        );
         let scheduler = Scheduler::start(&tasks, Limits::default());
         let timeout = Duration::from_secs(60);
         let execution = ExecutionSettings {

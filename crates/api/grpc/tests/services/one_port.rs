@@ -30,7 +30,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream, rustls::pki_types::ServerNam
 use tonic::{
     Code, Status,
     server::NamedService,
-    transport::{Channel, Endpoint, server::TcpConnectInfo},
+    transport::{Channel, Endpoint},
 };
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tower::service_fn;
@@ -74,7 +74,7 @@ enum Tls {
 
 impl Rig {
     async fn start(tls: Tls) -> Self {
-        Self::with(tls, settings(), AccessRules::default()).await
+        Self::with(tls, settings(), AccessRules::open()).await
     }
 
     async fn with(tls: Tls, settings: Settings, rules: AccessRules) -> Self {
@@ -197,8 +197,8 @@ impl tower::Service<Request<tonic::body::Body>> for Echo {
     }
 
     fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
-        let info = request.extensions().get::<TcpConnectInfo>().unwrap();
-        let from = info.remote_addr().unwrap().to_string();
+        let client = bbb_port::client::of(request.headers(), request.extensions());
+        let from = client.address.unwrap().to_string();
         let status = Status::already_exists(from);
         std::future::ready(Ok(status.into_http::<Body>().into_response()))
     }
@@ -290,7 +290,7 @@ async fn clients_and_nodes_get_separate_services() {
         capabilities(client).await.unwrap();
         let response = called(node.clone(), "/test.Node/Any").await;
         assert_eq!(response.code(), Code::AlreadyExists);
-        assert!(response.message().starts_with("127.0.0.1:"), "{response}");
+        assert_eq!(response.message(), "127.0.0.1");
         let action_digest = Some(local_blob.to_proto());
         let request = GetActionResultRequest { action_digest, ..Default::default() };
         let result = ActionCacheClient::new(node).get_action_result(request).await;

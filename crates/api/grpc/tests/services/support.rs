@@ -227,7 +227,7 @@ pub(crate) fn memory_stores() -> (MemoryStores, Arc<Instances>) {
 
 /// A gate that lets every client write.
 pub(crate) fn open_gate(instances: Arc<Instances>) -> Gate {
-    Gate::new(AccessRules::default(), instances)
+    Gate::new(AccessRules::open(), instances)
 }
 
 /// The services without a socket, for tests with paused time, and the store of the unnamed
@@ -254,7 +254,7 @@ impl Server {
     }
 
     pub(crate) async fn with(settings: Settings) -> Self {
-        Self::with_rules(settings, AccessRules::default()).await
+        Self::with_rules(settings, AccessRules::open()).await
     }
 
     pub(crate) async fn with_rules(settings: Settings, rules: AccessRules) -> Self {
@@ -264,7 +264,7 @@ impl Server {
 
     /// A server without spools, as with a failing disk: its calls wait for memory.
     pub(crate) async fn without_spools(limits: MemoryLimits, settings: Settings) -> Self {
-        Self::open(limits, settings, AccessRules::default(), None).await
+        Self::open(limits, settings, AccessRules::open(), None).await
     }
 
     async fn open(

@@ -89,7 +89,11 @@ fn visitor(gate: &Gate, headers: &HeaderMap, now: u64) -> Visitor {
 
 /// A visitor who may read all instances but one.
 pub(crate) fn visitor_refused_in(instance: &'static str) -> Visitor {
-    let gate = Gate::with_policy(Authenticator::default(), AllBut(instance), instances());
+    let gate = Gate::with_policy(
+        Authenticator::of_flags(AccessRules::open()),
+        AllBut(instance),
+        instances(),
+    );
     visitor(&gate, &HeaderMap::new(), 0)
 }
 
@@ -143,16 +147,22 @@ async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
 fn unprotected_loopback_refuses_foreign_names() {
     let public_url = Some("https://builds.example".to_owned());
     let access = BrowserAccess { loopback: true, public_url, ..BrowserAccess::default() };
-    let allows = |host: &str| access.allows_host(&host.parse().unwrap());
+    let allows = |host: &str| access.allows_host(&host.parse().unwrap(), false);
     assert!(["localhost:1", "127.0.0.1:1", "[::1]:1", "Builds.Example"].into_iter().all(allows));
     assert!(!["a.example", "localhost.example", "127.0.0.1.example"].into_iter().any(allows));
+}
+
+#[test]
+fn the_owners_browser_is_refused_under_a_foreign_name_at_any_address() {
+    let allows = |host: &str| BrowserAccess::default().allows_host(&host.parse().unwrap(), true);
+    assert!(allows("10.0.0.1:1234") && !allows("a.example:1234"));
 }
 
 #[test]
 fn a_container_with_a_public_url_on_loopback_refuses_foreign_names() {
     let allows = |url: &str, host: &str| {
         let access = BrowserAccess { public_url: Some(url.into()), ..BrowserAccess::default() };
-        access.allows_host(&host.parse().unwrap())
+        access.allows_host(&host.parse().unwrap(), false)
     };
     for url in ["http://localhost:1234", "http://127.0.0.1:1234", "http://[::1]:1234"] {
         assert!(allows(url, "localhost:1234") && !allows(url, "a.example:1234"), "{url}");

@@ -82,7 +82,7 @@ async fn read(request: &PageRequest, period: Period, tool: &Tool) -> Result<Tool
     let result = request.index().sql(&format!("{by_tool} UNION ALL {by_identity}")).await?;
     let (tools, identities): (Vec<_>, Vec<_>) = result.rows.iter().partition(|it| it[1].is_null());
     let instance: InstanceName = request.parsed("instance")?.unwrap_or_default();
-    let setup = Setup::new(&origin(request), instance, !request.site.gate.policy().is_open());
+    let setup = Setup::new(&origin(request), instance, request.visitor.needs_credential);
     Ok(ToolCachesView {
         tools: tools.into_iter().map(|row| tool_use(row)).collect(),
         identities: identities.into_iter().map(|row| tool_use(row)).collect(),

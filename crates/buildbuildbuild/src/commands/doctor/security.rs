@@ -2,7 +2,7 @@
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path, time::SystemTime};
 
-use bbb_access::PolicyFile;
+use bbb_access::{INVITE_COMMAND, PolicyFile};
 
 use super::finding::Check;
 use crate::{flags::Settings, health::open_ports, node::services};
@@ -31,7 +31,7 @@ pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
     let consequence = "Anyone on that network can run commands and poison the cache.";
     match open_ports::open_executor_warning(settings, settings.listen) {
         Some(problem) => {
-            check.warning(problem, consequence, "`buildbuildbuild init` makes a header.");
+            check.warning(problem, consequence, format!("`{INVITE_COMMAND}` makes a token."));
         }
         None if settings.access.policy.is_some() => {
             check.ok("the policy file decides who may do what");
@@ -39,17 +39,12 @@ pub(super) fn check_access(mut check: Check<'_>, settings: &Settings) {
         None if settings.access.header().is_some() => check.ok("writing needs a header"),
         None if settings.has_client_ca() => check.ok("clients need a certificate"),
         None if settings.listen.ip().is_loopback() => check.ok("only this machine can connect"),
+        None if settings.access.is_default() => check.ok("other machines need a token"),
         None => check.warning(
             format!("anyone who can reach {} can write to the cache", settings.listen),
             "Anyone on that network can make builds use wrong results.",
-            "Set --required_header, with --anonymous_reads if all may read.",
+            "Leave out --allow_anyone.",
         ),
-    }
-    let cluster = settings.cluster.as_ref();
-    if let Some(problem) =
-        cluster.and_then(|it| open_ports::open_cluster_warning(settings, it, it.bind))
-    {
-        check.warning(problem, consequence, "`buildbuildbuild init` makes a key.");
     }
     for path in &settings.secret_files {
         if is_readable_by_all(path) {

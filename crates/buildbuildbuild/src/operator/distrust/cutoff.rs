@@ -48,7 +48,7 @@ async fn raise(
     let stored = distrust.raise_cutoff(time, &client::of(&headers, &extensions)).await;
     let detail =
         audit_detail(&format!("all results before {}", cutoff_time::format(time)), &stored);
-    audit.record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
+    audit.record(&caller(&extensions), AuditEvent::Distrust, &detail).await;
     respond(&distrust, &propagation, stored).await
 }
 
@@ -68,7 +68,7 @@ async fn clear(
 ) -> TextResponse {
     let stored = distrust.clear_cutoff(&client::of(&headers, &extensions)).await;
     let detail = audit_detail("withdrawn for all results", &stored);
-    audit.record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
+    audit.record(&caller(&extensions), AuditEvent::Distrust, &detail).await;
     respond(&distrust, &propagation, stored).await
 }
 

@@ -8,7 +8,7 @@
 use axum::{
     Extension, Router,
     extract::{Query, State},
-    http::{Extensions, HeaderMap, Method, StatusCode},
+    http::{Extensions, Method, StatusCode},
     routing::get,
 };
 use bbb_access::{Gate, WriterKind};
@@ -36,7 +36,6 @@ async fn handle(
     State((gate, index)): State<(Gate, RowIndex)>,
     Extension(propagation): Extension<Propagation>,
     method: Method,
-    headers: HeaderMap,
     extensions: Extensions,
     Query(query): Query<Vec<(String, String)>>,
     body: String,
@@ -69,7 +68,7 @@ async fn handle(
         let change = before
             .map_or("withdrawn".to_owned(), |it| format!("before {}", cutoff_time::format(it)));
         let detail = format!("the {kind} {name}, {change}");
-        gate.audit().record(&caller(&headers, &extensions), AuditEvent::Distrust, &detail).await;
+        gate.audit().record(&caller(&extensions), AuditEvent::Distrust, &detail).await;
     }
     let state = entry(name)
         .as_ref()

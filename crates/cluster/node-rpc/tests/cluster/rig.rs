@@ -472,7 +472,7 @@ fn port(
     let nodes = pulls.into_iter().fold(nodes, Services::with_service);
     Port::new(
         256 << 20,
-        Services::new(settings, &clients_budget, Gate::new(AccessRules::default(), clients)),
+        Services::new(settings, &clients_budget, Gate::new(AccessRules::open(), clients)),
     )
     .with_nodes(nodes, tls.server())
 }

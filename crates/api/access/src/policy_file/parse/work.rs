@@ -116,7 +116,7 @@ fn name_list(key: &Spanned<Value>, has_patterns: bool) -> Result<Vec<String>, Sp
 fn id(selector: &Selector) -> String {
     let mut fields = Vec::new();
     match selector {
-        Selector::Anyone => {}
+        Selector::Anyone | Selector::BuiltIn(_) => {}
         Selector::Token(patterns) => {
             fields.extend(["token"].into_iter().chain(patterns.iter().map(|it| it.text())));
         }

@@ -1,23 +1,19 @@
 //! The manual's rules for pull requests, appended to the policy of `init`.
 
+use bbb_access::DEFAULT_RULES;
+
 use super::{super::ADMIN, PolicyFile, Running, Worker, asking_for, worker_of};
 use crate::rig::Node;
-
-const OF_INIT: &str = include_str!("../../../../src/commands/init/policy.toml");
 
 fn rules_of_the_manual() -> &'static str {
     let page = include_str!("../../../../../../docs/how-to/external-workers.md");
     page.split("```").find(|block| block.contains("pool = ")).unwrap().trim_start_matches("toml")
 }
 
-fn rules_of_init() -> &'static str {
-    &OF_INIT[OF_INIT.find("\n[[rule]]").unwrap()..]
-}
-
 #[tokio::test]
 async fn pull_requests_wake_their_own_pool_and_stay_in_it() {
     bbb_testing::needs!(Sandbox);
-    let policy = PolicyFile::new(&[rules_of_init(), rules_of_the_manual()].concat());
+    let policy = PolicyFile::new(&[DEFAULT_RULES, rules_of_the_manual()].concat());
     let mut node = policy.node().await;
     let [fork, trusted, untrusted] =
         ["fork/1", "worker/gpu", "untrusted-worker/2"].map(|name| node.new_token(name));
@@ -36,7 +32,7 @@ async fn pull_requests_wake_their_own_pool_and_stay_in_it() {
     assert!(crossed.status.unwrap().message.starts_with("no worker offers"));
     assert!(!node.get("/status.json").await.1.contains("rule_shadowed"));
 
-    policy.write(&[rules_of_init(), &rules_of_the_manual().replace("fork/", "pr/")].concat());
+    policy.write(&[DEFAULT_RULES, &rules_of_the_manual().replace("fork/", "pr/")].concat());
     node.await_text("/status", "CRITICAL: A restriction in the policy has no effect").await;
 }
 
