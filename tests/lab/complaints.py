@@ -4,13 +4,10 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-# Nodes on networks of their own warn of this.
-_OPEN_PORT = "anyone who can reach .* can run commands on"
 # Half a minute after a test has killed a node.
 _NODE_IS_MISSING = 'New health finding finding="machine_missing"'
 _WORK_FAILS = "storage is unavailable|New health finding|Task failed because of a fault|Failed to cache the result"
 
-NO_KEY = "no --secret_key: anyone who can reach"
 STOPS_AT_ONCE = "Stopping at once"
 # What a node may say while another is dead, frozen or cut off.
 NODE_IS_LOST = (
@@ -27,6 +24,6 @@ BUCKET_IS_DAMAGED = f"{_WORK_FAILS}|in the bucket is (damaged|unreadable)|The bu
 
 def unexpected(logs: Iterable[Path], patterns: Iterable[str] = ()) -> list[str]:
     """The warnings and errors that match none of the patterns."""
-    expected = re.compile("|".join([_OPEN_PORT, _NODE_IS_MISSING, *patterns]))
+    expected = re.compile("|".join([_NODE_IS_MISSING, *patterns]))
     lines = (line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log.read_text(errors="replace")))
     return [line for line in lines if not expected.search(line)]

@@ -7,6 +7,7 @@ mod addresses;
 mod assets;
 pub(crate) mod bucket_folder;
 pub(crate) mod build_events;
+pub(crate) mod cluster_key;
 mod components;
 mod coordinator;
 pub(crate) mod data;

@@ -61,8 +61,6 @@ pub(crate) struct NodeState {
 pub(crate) struct ClusterInfo {
     /// The cluster's name.
     pub(crate) name: String,
-    /// Whether the cluster has a secret key.
-    pub(crate) is_sealed: bool,
     pub(crate) members: MembershipHandle,
     /// Counters of peer traffic.
     pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,

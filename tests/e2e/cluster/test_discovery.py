@@ -5,13 +5,12 @@
 import pytest
 
 from lab.cluster import agree, keep_seeing
-from lab.complaints import NO_KEY
 from lab.network import LAN, Host
 from lab.processes import run
 
 from .site import BROADCAST, JOIN_FIRST, JOIN_TWO, MEMBER_LIST, SEALED, Site, gossip_address, spawn
 
-OPEN, RELEASE = pytest.mark.warns(NO_KEY), pytest.mark.release
+RELEASE = pytest.mark.release
 NAT_RULES = """
 table ip nat {
   chain before {
@@ -31,13 +30,13 @@ table ip nat {
     ("flags", "ipv6"),
     [
         pytest.param([SEALED, JOIN_FIRST], False, id="join_sealed"),
-        pytest.param(["--join=[fd00::1]:7946"], True, id="join6_open", marks=[OPEN, RELEASE]),
+        pytest.param(["--join=[fd00::1]:7946"], True, id="join6_own_key", marks=RELEASE),
         pytest.param([SEALED, BROADCAST], False, id="broadcast_sealed", marks=RELEASE),
-        pytest.param([BROADCAST], False, id="broadcast_open", marks=OPEN),
+        pytest.param([BROADCAST], False, id="broadcast_own_key"),
         pytest.param([SEALED, "--autojoin_udp=239.7.7.7:9876"], False, id="multicast_sealed"),
-        pytest.param(["--autojoin_udp=[ff02::7:7]:9876"], True, id="multicast6_open", marks=[OPEN, RELEASE]),
+        pytest.param(["--autojoin_udp=[ff02::7:7]:9876"], True, id="multicast6_own_key", marks=RELEASE),
         pytest.param([SEALED, MEMBER_LIST], False, id="list_sealed", marks=RELEASE),
-        pytest.param([MEMBER_LIST], True, id="list_open", marks=OPEN),
+        pytest.param([MEMBER_LIST], True, id="list_own_key"),
     ],
 )
 async def test_a_cluster_grows(site: Site, flags: list[str], ipv6: bool) -> None:
@@ -49,19 +48,6 @@ async def test_a_cluster_grows(site: Site, flags: list[str], ipv6: bool) -> None
 
 async def test_all_methods_combine(site: Site) -> None:
     await keep_seeing(await site.form(5, JOIN_TWO, BROADCAST, MEMBER_LIST), 10)
-
-
-@OPEN
-async def test_the_same_command_on_three_machines_is_a_cluster(site: Site) -> None:
-    nodes = [site.new_node() for _ in range(3)]
-    for node in nodes:
-        node.defaults = {name: node.defaults[name] for name in ("--node_name", "--cache_dir")}
-    spawn(nodes)
-    await agree(nodes)
-    page = await nodes[0].cluster_page()
-    assert page["cluster"] == "default_cluster"
-    assert page["sealed"] is False
-    assert "no --secret_key" in nodes[0].log()
 
 
 async def test_nodes_that_bind_any_address_are_known_by_the_advertised_one(site: Site) -> None:

@@ -2,6 +2,7 @@
 
 # mypy: allow-untyped-decorators
 
+import asyncio
 import hashlib
 import json
 import os
@@ -12,7 +13,7 @@ import pytest
 
 from lab.balancer import balancer
 from lab.buckets import Folder
-from lab.cluster import Cluster
+from lab.cluster import Cluster, agree
 from lab.ledger import Ledger
 from lab.node import ExternalWorker, Node
 from lab.processes import run
@@ -76,6 +77,37 @@ async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Clust
         # A worker without a cluster would wait to deliver its last results.
         for worker in workers:
             await worker.stop(30)
+    await assert_opens_whole(cluster, ledger)
+
+
+@pytest.mark.parametrize("write_back", [False, True])
+@pytest.mark.warns("no --secret_key|packet refused|Refused a (node|member list entry)")
+async def test_nodes_without_a_key_form_two_clusters_until_all_are_upgraded(cluster: Cluster, ledger: Ledger, work: Path) -> None:
+    cluster.flags.remove(cluster.key_flag)
+    cluster.binary = OLD_BINARY
+    nodes = await cluster.add_nodes(2, 2, 2)
+
+    async def progresses_anywhere() -> None:
+        waits = [asyncio.create_task(progresses(node)) for node in nodes]
+        done, others = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        for wait in others:
+            wait.cancel()
+        await done.pop()
+
+    with balancer(work, nodes, "--dead_after_ms=10000") as front:
+        async with building(work, front.url):
+            for count, node in enumerate(nodes, 1):
+                await progresses_anywhere()
+                await node.stop(30)
+                node.binary = BINARY
+                await node.start(nodes)
+                for side in filter(None, (nodes[:count], nodes[count:])):
+                    await agree(side)
+                    await ledger.write(side[0], 10 * count + len(side), 10)
+                await cluster.until_uploaded()
+                for reader in (nodes[0], nodes[-1]):
+                    await ledger.verify(reader)
+            await progresses_anywhere()
     await assert_opens_whole(cluster, ledger)
 
 

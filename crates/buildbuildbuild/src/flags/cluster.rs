@@ -36,7 +36,8 @@ pub struct ClusterFlags {
     pub autojoin_s3: Option<String>,
     /// Nodes to join; names are looked up when they are needed.
     pub join: Vec<HostPort>,
-    /// The first key seals outgoing packets; all keys are accepted. If empty, any node can join.
+    /// The first key seals outgoing packets; all keys are accepted. If empty, the bucket has the
+    /// key.
     pub secret_keys: Vec<SecretKey>,
 }
 

@@ -126,7 +126,7 @@ pub(crate) const NO_PEERS: FindingKind = FindingKind {
     state: HealthState::NoPeers,
     severity: Severity::Warning,
     title: "No other node has joined {nodes}",
-    remedy: "Compare --secret_key, --cluster_name and --join with the other nodes, and allow UDP between them.",
+    remedy: "Compare --bucket, --secret_key, --cluster_name and --join with the other nodes, and allow UDP between them.",
 };
 
 pub(crate) const NO_WORKER: FindingKind = FindingKind {

@@ -70,12 +70,12 @@ impl PeerCheck {
             return None;
         }
         let why = if self.last_mismatch.is_some_and(|at| at.elapsed() < MISMATCH_COUNTS_FOR) {
-            "other nodes of this cluster have another --secret_key; give all the same"
+            "other nodes of this cluster name have another --secret_key, or without one another bucket; give all the same"
         } else if self.sources.has_join_list
             && !self.had_peers
             && self.started.elapsed() > JOIN_WITHIN
         {
-            "no node of --join has answered; check that they run, have the same --secret_key, and can be reached by UDP"
+            "no node of --join has answered; check that they run, have the same --bucket and --secret_key, and can be reached by UDP"
         } else {
             return None;
         };

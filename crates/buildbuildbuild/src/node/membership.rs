@@ -36,7 +36,7 @@ use tokio::{net::UdpSocket, sync::watch};
 
 use crate::{
     flags::{ClusterFlags, Settings},
-    node::{addresses, assets::AssetForwarder},
+    node::{addresses, assets::AssetForwarder, cluster_key},
     operator::ClusterInfo,
     process::unix_ms,
 };
@@ -119,7 +119,7 @@ impl Membership {
         hints_bytes: u64,
         (gossip, peers): (&TaskGroup, &TaskGroup),
     ) -> anyhow::Result<Self> {
-        let ring = ring(flags)?;
+        let ring = cluster_key::ring(flags, bucket, peers).await?;
         let tls = NodeTls::new(&ring).context("cannot generate the node's certificates")?;
         let socket = UdpSocket::bind(flags.bind).await.with_context(|| {
             format!("cannot listen on {} for gossip (--bind_host, --bind_port); use a free port and a local address", flags.bind)
@@ -344,7 +344,6 @@ impl Membership {
         let tier = Arc::clone(&self.tier);
         ClusterInfo {
             name: self.ring.cluster_name().to_owned(),
-            is_sealed: !self.ring.is_keyless(),
             members: self.cluster.clone(),
             stats: Arc::new(move || tier.stats()),
         }
@@ -360,13 +359,6 @@ impl Membership {
     pub(crate) async fn leave(&self) {
         self.cluster.leave().await;
     }
-}
-
-pub(crate) fn ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {
-    if flags.secret_keys.is_empty() {
-        return Ok(KeyRing::keyless(&flags.name));
-    }
-    KeyRing::new(&flags.name, &flags.secret_keys).context("--secret_key")
 }
 
 /// Encrypts and authenticates gossip packets with the cluster's keys.

@@ -76,7 +76,7 @@ impl NodeState {
             let view = cluster.members.view_for_loads();
             page["node"]["generation"] = view.me().generation.into();
             page["cluster"] = cluster.name.as_str().into();
-            page["sealed"] = cluster.is_sealed.into();
+            page["sealed"] = true.into();
             page["members"] = view.members().iter().map(member).collect();
             page["departures"] = view.departures().iter().map(departure).collect();
             page["peers"] = peer_traffic(&(cluster.stats)());

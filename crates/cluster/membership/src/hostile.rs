@@ -33,7 +33,7 @@ pub struct Damage<'a> {
 /// # Panics
 /// If they are accepted.
 pub fn check_packet(bytes: &[u8]) {
-    for ring in [KeyRing::keyless("hostile"), KeyRing::keyless("other")] {
+    for ring in [KeyRing::for_tests("hostile"), KeyRing::keyless("other")] {
         for purpose in [SealPurpose::Gossip, SealPurpose::BucketList] {
             let sealer = Sealer::new(&ring, purpose);
             assert!(sealer.open(now(), bytes).is_err(), "an unsealed packet was accepted");
@@ -55,7 +55,7 @@ pub fn check_packet(bytes: &[u8]) {
 /// # Panics
 /// If the check fails.
 pub fn check_damage(payload: &[u8], damage: &Damage<'_>) {
-    let ring = KeyRing::keyless("hostile");
+    let ring = KeyRing::for_tests("hostile");
     let from = Sealer::new(&ring, SealPurpose::Udp);
     let to = Sealer::new(&ring, SealPurpose::Udp);
     let packet = from.seal(now(), payload);

@@ -1,9 +1,7 @@
 //! A cluster's secret keys and the keys derived from them.
 //!
-//! A [`SecretKey`] is user-supplied text that passed a strength check. A [`KeyRing`] holds the
-//! cluster name and its keys: the first encrypts what this node sends, and any can decrypt. A
-//! cluster without a key uses the same code with a public constant as its secret, which protects
-//! only against accidents.
+//! A [`SecretKey`] is text that passed a strength check. A [`KeyRing`] holds the
+//! cluster name and its keys: the first encrypts what this node sends, and any can decrypt.
 //!
 //! Derivation uses HKDF-SHA256 (RFC 5869) over a protocol salt, a purpose and the cluster name. No
 //! two purposes share a key, and clusters with different names cannot communicate even with equal
@@ -45,8 +43,8 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// derivation needs a new salt.
 const SALT: &[u8] = b"buildbuildbuild cluster v1";
 
-/// The public secret of clusters without a key.
-const KEYLESS_SECRET: &[u8] = b"open: everybody knows this key";
+/// The public value from which a [`ClusterTag`] is derived. It protects nothing.
+const TAG_SEED: &[u8] = b"open: everybody knows this key";
 
 /// A secret shared by all nodes of a cluster, with an estimated entropy of at least 128 bits.
 ///
@@ -154,16 +152,12 @@ pub struct KeyRing(Arc<KeyRingData>);
 struct KeyRingData {
     cluster_name: String,
     tag: ClusterTag,
-    is_keyless: bool,
-    /// The key id of a cluster with this name and no key. It lets a refusal say that the sender has
-    /// no key.
-    keyless_key_id: KeyId,
     keys: Vec<RootKey>,
     mismatches: AtomicU64,
 }
 
 impl KeyRing {
-    /// Creates the ring of a cluster with secret keys.
+    /// Creates the ring of a cluster.
     ///
     /// # Errors
     /// If there is no key, a duplicate, or more than [`MAX_KEYS`].
@@ -175,26 +169,19 @@ impl KeyRing {
             check_last_key(&keys[..count])?;
         }
         let roots = keys.iter().map(|key| RootKey::new(cluster_name, key.0.as_bytes())).collect();
-        Ok(Self::of(cluster_name, roots, /* is_keyless */ false))
+        Ok(Self::of(cluster_name, roots))
     }
 
-    /// Creates the ring of a cluster without a key. Anyone who knows the cluster name can derive
-    /// it.
-    pub fn keyless(cluster_name: &str) -> Self {
-        Self::of(
-            cluster_name,
-            vec![RootKey::new(cluster_name, KEYLESS_SECRET)],
-            /* is_keyless */ true,
-        )
+    /// A ring that all tests and fuzz targets with this cluster name share.
+    #[cfg(any(test, feature = "hostile"))]
+    pub(crate) fn for_tests(cluster_name: &str) -> Self {
+        Self::of(cluster_name, vec![RootKey::new(cluster_name, b"a test's key")])
     }
 
-    fn of(cluster_name: &str, keys: Vec<RootKey>, is_keyless: bool) -> Self {
-        let keyless_root = RootKey::new(cluster_name, KEYLESS_SECRET);
+    fn of(cluster_name: &str, keys: Vec<RootKey>) -> Self {
         Self(Arc::new(KeyRingData {
             cluster_name: cluster_name.to_owned(),
-            tag: ClusterTag(*keyless_root.derive(b"cluster tag")),
-            is_keyless,
-            keyless_key_id: keyless_root.id,
+            tag: ClusterTag(*RootKey::new(cluster_name, TAG_SEED).derive(b"cluster tag")),
             keys,
             mismatches: AtomicU64::new(0),
         }))
@@ -207,11 +194,6 @@ impl KeyRing {
 
     pub(crate) fn count_mismatch(&self) {
         self.0.mismatches.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Whether the cluster has no key, so that any host that reaches it can join.
-    pub fn is_keyless(&self) -> bool {
-        self.0.is_keyless
     }
 
     /// `--cluster_name`, which is part of every derived key.
@@ -228,18 +210,12 @@ impl KeyRing {
     pub(crate) fn roots(&self) -> &[RootKey] {
         &self.0.keys
     }
-
-    /// The key id that a node with this cluster name but no key would send.
-    pub(crate) fn keyless_key_id(&self) -> KeyId {
-        self.0.keyless_key_id
-    }
 }
 
 impl fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyRing")
             .field("cluster_name", &self.0.cluster_name)
-            .field("is_open", &self.0.is_keyless)
             .field("keys", &self.0.keys.len())
             .finish()
     }

@@ -123,15 +123,9 @@ pub enum UnsealError {
     /// The sender has a different cluster name.
     #[error("belongs to a cluster with another --cluster_name")]
     OtherCluster,
-    /// The sender has no key, and this node has.
-    #[error("has no --secret_key, and this node has one: give it this node's")]
-    SenderHasNoKey,
-    /// The sender has a key, and this node has none.
-    #[error("has a --secret_key, and this node has none: give it to this node")]
-    WeHaveNoKey,
-    /// Both have a key, but not the same.
+    /// The sender has another key.
     #[error(
-        "has another --secret_key: give all nodes the same key, or both keys during a rotation"
+        "has another --secret_key, or without one another bucket: give all nodes the same, or both keys during a rotation"
     )]
     OtherKey,
     /// The key id is known but authentication failed: the packet is forged, modified or for another
@@ -223,7 +217,7 @@ impl Sealer {
         let mut known = self.keys.iter().filter(|(id, _)| *id == packet.key).peekable();
         if known.peek().is_none() {
             self.ring.count_mismatch();
-            return Err(self.unknown_key_refusal(packet.key));
+            return Err(UnsealError::OtherKey);
         }
         let opened = known.find_map(|(_, cipher)| packet.decrypt(cipher));
         let mut secret = opened.ok_or(UnsealError::Forged)?;
@@ -255,17 +249,6 @@ impl Sealer {
         }
         let (nonce, sealed) = rest.split_first_chunk().ok_or(UnsealError::NotOurs)?;
         Ok(SealedPacket { header, key: KeyId(id), nonce, sealed })
-    }
-
-    /// The refusal for an unknown key id.
-    fn unknown_key_refusal(&self, id: KeyId) -> UnsealError {
-        if id == self.ring.keyless_key_id() {
-            UnsealError::SenderHasNoKey
-        } else if self.ring.is_keyless() {
-            UnsealError::WeHaveNoKey
-        } else {
-            UnsealError::OtherKey
-        }
     }
 
     fn check_time(&self, now_ms: u64, sealed_ms: u64) -> Result<(), UnsealError> {

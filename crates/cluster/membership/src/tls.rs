@@ -40,7 +40,6 @@ pub const NODE_ALPN: &[u8] = b"bbb-node/1";
 pub struct NodeTls {
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    is_keyless: bool,
 }
 
 impl NodeTls {
@@ -71,7 +70,6 @@ impl NodeTls {
         Ok(Self {
             server: Arc::new(server(roots.clone(), &leaf_resolver, &clock, &provider)?),
             client: Arc::new(client(roots, leaf_resolver, clock, provider)?),
-            is_keyless: ring.is_keyless(),
         })
     }
 
@@ -97,7 +95,7 @@ impl NodeTls {
     /// A client may learn only at its first read that its certificate was rejected (RFC 8446,
     /// section 4.4.2.4), so pass read errors too.
     pub fn explain(&self, error: &(dyn std::error::Error + 'static)) -> String {
-        explain::explain(error, self.is_keyless)
+        explain::explain(error)
     }
 }
 

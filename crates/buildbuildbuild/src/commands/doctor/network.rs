@@ -21,7 +21,7 @@ use super::{
 use crate::{
     flags::{ClusterFlags, Settings},
     health::open_ports,
-    node::{listener::bind_socket, membership},
+    node::{cluster_key, listener::bind_socket},
 };
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -175,9 +175,18 @@ pub(super) async fn check_peers(
             "Add --autojoin_s3=members, or --join=HOST:7946.",
         );
     }
-    let tls = membership::ring(cluster).and_then(|ring| Ok(NodeTls::new(&ring)?));
-    let tls = match tls {
-        Ok(tls) => tls,
+    let Some(bucket) = &settings.bucket else { return };
+    let ring = cluster_key::existing_ring(cluster, bucket).await;
+    let tls = match ring.and_then(|ring| Ok(ring.as_ref().map(NodeTls::new).transpose()?)) {
+        Ok(Some(tls)) => tls,
+        Ok(None) if peers.is_empty() => return,
+        Ok(None) => {
+            return findings.for_check("peers").warning(
+                "no key of the cluster was found in the bucket, so no peer was tried",
+                "This node makes a key, and joins only nodes that then read it from this bucket.",
+                "If other nodes run already, give this one their --bucket and --secret_key.",
+            );
+        }
         Err(error) => {
             let fix = "Make a key with `openssl rand -base64 32`.";
             return findings.for_check("peers").error(

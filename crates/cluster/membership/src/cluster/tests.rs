@@ -39,7 +39,7 @@ impl PacketCipher for CountingEnvelope {
 }
 
 fn sealer(cluster: &str) -> Sealer {
-    Sealer::new(&KeyRing::keyless(cluster), SealPurpose::Gossip)
+    Sealer::new(&KeyRing::for_tests(cluster), SealPurpose::Gossip)
 }
 
 /// The connections between the nodes of a test.

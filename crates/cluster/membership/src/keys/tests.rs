@@ -152,15 +152,9 @@ fn several_keys_in_a_file() {
 fn derivations_stay_the_same() {
     let ring = KeyRing::new("prod", &[GOOD.parse().unwrap()]).unwrap();
     let root = &ring.roots()[0];
-    let shown = format!(
-        "{} {} {} {:x?}",
-        ring.tag(),
-        ring.keyless_key_id(),
-        root.id,
-        *root.derive::<4>(b"gossip")
-    );
+    let shown = format!("{} {} {:x?}", ring.tag(), root.id, *root.derive::<4>(b"gossip"));
     // Computed independently by another program.
-    assert_eq!(shown, "8bb22cb3 952ede83 0ffe2606 [1e, 60, 43, 84]");
+    assert_eq!(shown, "8bb22cb3 0ffe2606 [1e, 60, 43, 84]");
 }
 
 #[test]
@@ -170,16 +164,15 @@ fn derived_keys_differ_by_name_secret_and_purpose() {
     for ring in [
         KeyRing::new("a", &keys).unwrap(),
         KeyRing::new("b", &keys).unwrap(),
-        KeyRing::keyless("a"),
-        KeyRing::keyless("b"),
+        KeyRing::for_tests("a"),
+        KeyRing::for_tests("b"),
     ] {
         for purpose in [b"one", b"two"] {
             assert!(seen.insert(*ring.roots()[0].derive::<32>(purpose)));
         }
-        assert_eq!(ring.is_keyless(), ring.roots()[0].id == ring.keyless_key_id());
     }
-    assert_eq!(KeyRing::new("a", &keys).unwrap().tag(), KeyRing::keyless("a").tag());
-    assert_ne!(KeyRing::keyless("a").tag(), KeyRing::keyless("b").tag());
+    assert_eq!(KeyRing::new("a", &keys).unwrap().tag(), KeyRing::for_tests("a").tag());
+    assert_ne!(KeyRing::for_tests("a").tag(), KeyRing::keyless("b").tag());
 }
 
 proptest! {

@@ -18,9 +18,6 @@ const A: &str = "Zm9vYmFyIGlzIG5vdCBhIGtleSwgYnV0IHRoaXM/Xx8=";
 const B: &str = "8c2f0e51b7d94a6638f1c5027be9ad34";
 
 fn ring(name: &str, keys: &[&str]) -> KeyRing {
-    if keys.is_empty() {
-        return KeyRing::keyless(name);
-    }
     let keys: Vec<SecretKey> = keys.iter().map(|key| key.parse().unwrap()).collect();
     KeyRing::new(name, &keys).unwrap()
 }
@@ -38,13 +35,9 @@ fn seal_and_open(from: &KeyRing, to: &KeyRing) -> Result<Vec<u8>, UnsealError> {
 #[test]
 fn opens_only_with_the_same_key_and_cluster_name() {
     let ok = || Ok(b"hello".to_vec());
-    for (from, to, expected) in [
-        (&[][..], &[][..], ok()),
-        (&[A], &[A], ok()),
-        (&[A], &[B], Err(UnsealError::OtherKey)),
-        (&[], &[A], Err(UnsealError::SenderHasNoKey)),
-        (&[A], &[], Err(UnsealError::WeHaveNoKey)),
-    ] {
+    for (from, to, expected) in
+        [(&[B][..], &[B][..], ok()), (&[A], &[A], ok()), (&[A], &[B], Err(UnsealError::OtherKey))]
+    {
         assert_eq!(seal_and_open(&ring("x", from), &ring("x", to)), expected, "{from:?} to {to:?}");
         assert_eq!(seal_and_open(&ring("x", from), &ring("y", to)), Err(UnsealError::OtherCluster));
     }
@@ -113,10 +106,10 @@ fn member_list_entries_open_repeatedly() {
 
 #[test]
 fn refusals_say_what_to_do() {
-    let mut other = Sealer::new(&ring("x", &[]), SealPurpose::Udp).seal(now(), b"");
+    let mut other = Sealer::new(&ring("x", &[A]), SealPurpose::Udp).seal(now(), b"");
     // The fourth byte is the format version.
     other[3] = 2;
-    let refusal = Sealer::new(&ring("x", &[]), SealPurpose::Udp).open(now(), &other).unwrap_err();
+    let refusal = Sealer::new(&ring("x", &[A]), SealPurpose::Udp).open(now(), &other).unwrap_err();
     assert_eq!(refusal, UnsealError::OtherVersion { version: 2 });
     assert!(UnsealError::OtherKey.to_string().contains("--secret_key"));
     for noise in [UnsealError::OtherCluster, UnsealError::NotOurs, UnsealError::Replayed] {
@@ -192,7 +185,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
     #[test]
     fn packets_may_come_in_any_order(order in Just((0..200_usize).collect::<Vec<_>>()).prop_shuffle()) {
-        let ring = KeyRing::keyless("x");
+        let ring = KeyRing::for_tests("x");
         let from = Sealer::new(&ring, SealPurpose::Gossip);
         let to = Sealer::new(&ring, SealPurpose::Gossip);
         let packets: Vec<_> = (0..200).map(|_| from.seal(now(), b"")).collect();

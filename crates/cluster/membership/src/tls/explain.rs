@@ -1,22 +1,24 @@
 //! Turns TLS handshake errors between nodes into advice for operators.
 //!
-//! [`NodeTls::explain`](super::NodeTls::explain) is the entry point. `has_no_key` says that this
-//! node runs without `--secret_key`.
+//! [`NodeTls::explain`](super::NodeTls::explain) is the entry point.
 
 use std::{error::Error, io};
 
 use bbb_sync::with_causes;
 use rustls::{AlertDescription, CertificateError, Error as Tls, pki_types::UnixTime};
 
+const OTHER_KEY: &str =
+    "has another --secret_key, --cluster_name or bucket: give both nodes the same";
+
 /// Returns one line whose implied subject is the other node.
-pub(super) fn explain(error: &(dyn Error + 'static), has_no_key: bool) -> String {
+pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
     let Some(tls) = find(error) else { return with_causes(error) };
     match tls {
-        Tls::InvalidCertificate(certificate) => explain_certificate(certificate, has_no_key),
+        Tls::InvalidCertificate(certificate) => explain_certificate(certificate),
         Tls::NoCertificatesPresented => {
             "presents no certificate: it is not a node of this cluster".to_owned()
         }
-        Tls::AlertReceived(alert) => explain_alert(*alert, has_no_key),
+        Tls::AlertReceived(alert) => explain_alert(*alert),
         Tls::NoApplicationProtocol => {
             "offers no node protocol that this node supports: run the same version on all nodes"
                 .to_owned()
@@ -28,10 +30,10 @@ pub(super) fn explain(error: &(dyn Error + 'static), has_no_key: bool) -> String
 }
 
 /// Explains why this node rejected the peer's certificate.
-fn explain_certificate(error: &CertificateError, has_no_key: bool) -> String {
+fn explain_certificate(error: &CertificateError) -> String {
     let apart = |a: UnixTime, b: UnixTime| a.as_secs().abs_diff(b.as_secs());
     match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => other_key(has_no_key),
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => OTHER_KEY.to_owned(),
         CertificateError::ExpiredContext { time, not_after } => format!(
             "presents a certificate that expired {} s ago: set the clocks of both machines",
             apart(*time, *not_after)
@@ -49,11 +51,11 @@ fn explain_certificate(error: &CertificateError, has_no_key: bool) -> String {
 }
 
 /// Explains an alert sent by the peer.
-fn explain_alert(alert: AlertDescription, has_no_key: bool) -> String {
+fn explain_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::UnknownCA
         | AlertDescription::DecryptError
-        | AlertDescription::BadCertificate => other_key(has_no_key),
+        | AlertDescription::BadCertificate => OTHER_KEY.to_owned(),
         AlertDescription::CertificateExpired => {
             "rejects this node's certificate as expired or not yet valid: set the clocks of both \
              machines"
@@ -63,15 +65,6 @@ fn explain_alert(alert: AlertDescription, has_no_key: bool) -> String {
             "does not know this node's protocol: run the same version on all nodes".to_owned()
         }
         other => format!("aborted the handshake ({other:?})"),
-    }
-}
-
-fn other_key(has_no_key: bool) -> String {
-    if has_no_key {
-        "has a --secret_key or another --cluster_name, and this node has no key: give both the same"
-            .to_owned()
-    } else {
-        "has another --secret_key or --cluster_name, or no key: give both nodes the same".to_owned()
     }
 }
 

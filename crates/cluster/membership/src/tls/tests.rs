@@ -52,9 +52,6 @@ fn ring(keys: &[&str]) -> KeyRing {
 }
 
 fn named(name: &str, keys: &[&str]) -> KeyRing {
-    if keys.is_empty() {
-        return KeyRing::keyless(name);
-    }
     let keys: Vec<SecretKey> = keys.iter().map(|key| key.parse().unwrap()).collect();
     KeyRing::new(name, &keys).unwrap()
 }
@@ -124,7 +121,7 @@ async fn connect_nodes(client: &NodeTls, server: &NodeTls) -> Handshake {
 
 #[tokio::test]
 async fn nodes_with_the_same_key_connect() {
-    for keys in [&[][..], &[A], &[A, B]] {
+    for keys in [&[A][..], &[A, B]] {
         let one = tls(&ring(keys));
         let other = tls(&ring(keys));
         let outcome = connect_nodes(&one, &other).await;
@@ -139,13 +136,7 @@ async fn nodes_with_the_same_key_connect() {
 
 #[tokio::test]
 async fn other_keys_and_cluster_names_are_refused_with_advice() {
-    for (client, server) in [
-        (ring(&[A]), ring(&[B])),
-        (ring(&[]), ring(&[A])),
-        (ring(&[A]), ring(&[])),
-        (named("x", &[A]), named("y", &[A])),
-        (named("x", &[]), named("y", &[])),
-    ] {
+    for (client, server) in [(ring(&[A]), ring(&[B])), (named("x", &[A]), named("y", &[A]))] {
         let client = tls(&client);
         let server = tls(&server);
         let outcome = connect_nodes(&client, &server).await;
@@ -214,7 +205,6 @@ async fn server_rejects_clients_without_a_node_certificate() {
             "another --secret_key",
             "another --secret_key",
         ),
-        (presenting(leaf(&ring(&[]), Duration::ZERO)), "or no key", "another --secret_key"),
     ] {
         let mut config = (*honest.client()).clone();
         config.client_auth_cert_resolver = presented;
@@ -389,11 +379,8 @@ fn the_authority_is_the_same_everywhere() {
         hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     assert_eq!(
-        [digest(&named("prod", &[A])), digest(&named("prod", &[]))],
-        [
-            "e7b5508b73b44926ca43c4dddc4c4639d81026b125a60d827728fb557840b435",
-            "9ca8e46a77014754c7d8294d0ceaf8051375926fae2bb055ebfe22163ce56ad6"
-        ]
+        digest(&named("prod", &[A])),
+        "e7b5508b73b44926ca43c4dddc4c4639d81026b125a60d827728fb557840b435"
     );
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn registries(
         let trees = Arc::new(trees.with_index(Arc::clone(&bucket).index()));
         Stores { cas, action_cache: tiers.action_cache(name), records: bucket.records(name), trees }
     });
-    let tls = bbb_membership::NodeTls::new(&bbb_membership::KeyRing::keyless("unused")).unwrap();
+    let tls = crate::rig::node_tls();
     let policy = FetchPolicy::new(Vec::new(), Vec::new(), Arc::new(|_| true));
     let origins = OriginClient::with(policy, bbb_assets::system_lookup(), tls.client());
     Registries::new(Arc::new(instances), Arc::clone(disk), origins, tasks, settings)

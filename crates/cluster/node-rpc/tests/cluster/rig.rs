@@ -273,7 +273,7 @@ impl Node {
         let bucket = Bucket::open_over(clients, bucket_settings(), &group).await.unwrap();
         let settings = DiskSettings::new(dir.path().join("disk"), 1 << 30);
         let disk = Disk::open(settings, &group).unwrap();
-        let tls = NodeTls::new(&KeyRing::keyless("test")).unwrap();
+        let tls = node_tls();
         let connections =
             Connections::with_bounds(tls.client(), NodeTls::server_name(), bounds, &group);
         connections.follow(seen.clone(), &group);
@@ -545,4 +545,10 @@ pub(crate) fn scaled_timeouts(factor: u32) -> PeerTimeouts {
         image_resolved: usual.image_resolved * factor,
         image_progress: usual.image_progress * factor,
     }
+}
+
+/// The certificates of a cluster that all tests share.
+pub(crate) fn node_tls() -> NodeTls {
+    let key = "Rg0Nn1cWl7VbWkBPp0XKLnXkW0VJcWmT1R8vG2pXqZE=".parse().unwrap();
+    NodeTls::new(&KeyRing::new("test", &[key]).unwrap()).unwrap()
 }

@@ -33,7 +33,7 @@ fn list(bucket: &Arc<TestBucket>, ring: &KeyRing) -> BucketDiscovery {
 }
 
 fn ring() -> KeyRing {
-    KeyRing::keyless("meet")
+    KeyRing::for_tests("meet")
 }
 
 fn fixture(name: &str, gossip: &str, bucket: &Arc<TestBucket>) -> Fixture {
@@ -125,7 +125,7 @@ async fn ignores_entries_with_another_cluster_name_or_key() {
     let bucket = bucket();
     let keys =
         crate::SecretKey::parse_list("Rg0Nn1cWl7VbWkBPp0XKLnXkW0VJcWmT1R8vG2pXqZE=").unwrap();
-    let rings = [KeyRing::keyless("other"), KeyRing::new("meet", &keys).unwrap()];
+    let rings = [KeyRing::for_tests("other"), KeyRing::new("meet", &keys).unwrap()];
     let outsiders: Vec<Fixture> = rings
         .iter()
         .map(|ring| Fixture::new(node("s", "10.0.0.9:1"), list(&bucket, ring)))

@@ -22,7 +22,7 @@ fn cluster() -> String {
 }
 
 fn ring() -> KeyRing {
-    KeyRing::keyless(&cluster())
+    KeyRing::for_tests(&cluster())
 }
 
 async fn free_port() -> u16 {
@@ -77,7 +77,7 @@ async fn clusters_of_other_names_or_keys_stay_apart() {
     let target = loopback().await;
     let keys =
         crate::SecretKey::parse_list("Rg0Nn1cWl7VbWkBPp0XKLnXkW0VJcWmT1R8vG2pXqZE=").unwrap();
-    let rings = [KeyRing::keyless("other"), KeyRing::new(&cluster(), &keys).unwrap()];
+    let rings = [KeyRing::for_tests("other"), KeyRing::new(&cluster(), &keys).unwrap()];
     let outsiders: Vec<Fixture> =
         rings.iter().map(|ring| fixture(node("s", "127.0.0.1:9"), &target, ring)).collect();
     let mut a = fixture(node("a", "127.0.0.1:1"), &target, &ring());
