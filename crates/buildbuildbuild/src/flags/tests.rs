@@ -305,7 +305,8 @@ fn invalid_flags_give_one_line_errors() {
         assert!(message.contains(expected), "{flag}\n  gave: {message}\n  not:  {expected}");
         assert!(!message.contains("topsecret"), "{message}");
     }
-    let table: [(&[&str], &str); 10] = [
+    let table: [(&[&str], &str); _] = [
+        (&["--allow_anyone", "--required_header=a=b"], "--allow_anyone asks for no credentials"),
         (&["--bucket="], "--bucket=: '' names no bucket; write name, s3://name/prefix or"),
         (&["--bucket=ab"], "--bucket=ab: 'ab' is not a bucket name"),
         (&["--bucket=abc", "--bucket_size=50%"], "--bucket_size=50%: use a size of at least"),

@@ -33,7 +33,7 @@ pub struct Damage<'a> {
 /// # Panics
 /// If they are accepted.
 pub fn check_packet(bytes: &[u8]) {
-    for ring in [KeyRing::for_tests("hostile"), KeyRing::keyless("other")] {
+    for ring in [KeyRing::for_tests("hostile"), KeyRing::for_tests("other")] {
         for purpose in [SealPurpose::Gossip, SealPurpose::BucketList] {
             let sealer = Sealer::new(&ring, purpose);
             assert!(sealer.open(now(), bytes).is_err(), "an unsealed packet was accepted");

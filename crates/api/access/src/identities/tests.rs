@@ -9,7 +9,7 @@ use object_store::{ObjectStoreExt as _, local::LocalFileSystem, memory::InMemory
 
 use super::*;
 use crate::{
-    AccessRules, Authenticator, DistrustedWriter, Rights, WriterKind,
+    AccessRules, DistrustedWriter, Rights, WriterKind,
     tests::{issuer, rig::Rig},
 };
 
@@ -87,7 +87,8 @@ async fn known_tokens_outlast_a_failing_store_and_unknown_ones_are_not_called_wr
 
 #[tokio::test]
 async fn of_several_credentials_the_most_specific_counts_and_equal_ranks_are_refused() {
-    let rig = start(Arc::new(InMemory::new())).await;
+    let store = Arc::new(InMemory::new());
+    let rig = start(store.clone()).await;
     let new =
         async |name| rig.identities.create_token(&Caller::ANONYMOUS, name, None).await.unwrap();
     let unsigned = |audience: &str| {
@@ -103,8 +104,9 @@ async fn of_several_credentials_the_most_specific_counts_and_equal_ranks_are_ref
         ("PROXY", unsigned("proxy")),
     ];
     let writers = ["x-old=root", "x-build-key=bbb_root"].map(|it| it.parse().unwrap()).into();
-    let authenticator = Authenticator::new(&AccessRules { writers, ..AccessRules::default() })
-        .with_identities(Arc::clone(&rig.identities));
+    let rules = AccessRules { writers, ..rig.identities.settings.clone() };
+    let rig = Rig::with(store, rules).await;
+    let authenticator = rig.gate.authenticator();
     let ci = "token:ci in the header x-build-key";
     let both = "refused: the request has two credentials, token:ci in the header x-build-key and token:pr/1";
     for (sent, expected, unused) in [
@@ -173,7 +175,7 @@ async fn a_token_is_named_by_its_name_its_identity_or_its_id_also_once_it_is_rev
 #[tokio::test]
 async fn a_node_without_a_policy_obeys_a_distrust_that_has_the_bare_name_of_a_token() {
     let store = Arc::new(InMemory::new());
-    let writers = Rig::with(store.clone(), crate::AccessRules::open()).await.identities.writers();
+    let writers = Rig::with(store.clone(), AccessRules::open()).await.identities.writers();
     let rig = start(store).await;
     let bare = DistrustedWriter { kind: WriterKind::Identity, name: "ci".into(), before_ns: 7 };
     rig.identities.access_store.put_distrusted(bare).await.unwrap();
@@ -198,8 +200,7 @@ async fn reads_the_sample_of_format_1() {
     let rig = start(Arc::new(store)).await;
     assert_eq!(rig.name_of("bbb_named").await.unwrap(), "token:ci");
     assert_eq!(rig.name_of("bbb_expired").await, Err(Error::invalid("the token has expired")));
-    let (_, person) =
-        rig.identities.identify(Some(b"bbb_login"), &Client::default()).await.unwrap();
+    let person = rig.identities.identify(b"bbb_login").await.unwrap();
     assert!(
         &**person.name() == "people:1" && person.rights_everywhere().allows_any(Rights::EXECUTE)
     );
@@ -232,8 +233,7 @@ async fn a_token_of_an_issuer_is_verified_once_a_minute() {
     let (issuer, began) = (issuer::Issuer::start(), now());
     let rig = Rig::new(&POLICY.replace("http://127.0.0.1:1", &issuer.url)).await;
     let token = issuer.token(&serde_json::json!({})).into_bytes();
-    let identify =
-        async || rig.identities.identify(Some(&token), &Client::default()).await.unwrap().1;
+    let identify = async || rig.identities.identify(&token).await.unwrap();
     let first = identify().await;
     let cached = rig.identities.by_header.get(&*token).unwrap();
     assert!((began..=now()).contains(&(cached.until - 60)));

@@ -172,7 +172,7 @@ fn derived_keys_differ_by_name_secret_and_purpose() {
         }
     }
     assert_eq!(KeyRing::new("a", &keys).unwrap().tag(), KeyRing::for_tests("a").tag());
-    assert_ne!(KeyRing::for_tests("a").tag(), KeyRing::keyless("b").tag());
+    assert_ne!(KeyRing::for_tests("a").tag(), KeyRing::for_tests("b").tag());
 }
 
 proptest! {
