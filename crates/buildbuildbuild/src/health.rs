@@ -371,7 +371,7 @@ pub(crate) fn watch_sandbox(
     let mut trials = worker.bridge_trials.clone();
     tasks.spawn_until_stop("bridge health", async move {
         while trials.changed().await.is_ok() {
-            report(&kinds::SHARED_PORTS, trials.borrow().clone().and_then(Result::err));
+            report(&kinds::NO_BRIDGE, trials.borrow().clone().and_then(Result::err));
         }
     });
 }

@@ -111,7 +111,7 @@ workers:
   dedicatedPool: ""
   # Instead of that: they take the actions of this pool, and also those that name none.
   pool: ""
-  # The resource of a device plugin that offers /dev/net/tun. Without it, actions that set dockerNetwork=standard share the pod's ports.
+  # The resource of a device plugin that offers /dev/net/tun. Without it, actions that set dockerNetwork=standard are refused.
   tunResource: ""
   # With a server, these are external workers: they get a token, but neither the bucket's nor the cluster's key.
   external:

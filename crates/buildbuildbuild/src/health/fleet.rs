@@ -29,7 +29,7 @@ pub(crate) const WORKER_KINDS: &[&FindingKind] = &[
     &kinds::DISK_FULL,
     &kinds::DISK_NEARLY_FULL,
     &kinds::FILES_DELETED,
-    &kinds::SHARED_PORTS,
+    &kinds::NO_BRIDGE,
     &kinds::NO_LIMITS,
     &kinds::WORKER_FAILING,
     &kinds::DEFAULT_IMAGE_DIFFERS,

@@ -75,7 +75,7 @@ pub(crate) const ALL: &[&FindingKind] = &[
     &POLICIES_DIFFER,
     &RULE_SHADOWED,
     &NO_SANDBOX,
-    &SHARED_PORTS,
+    &NO_BRIDGE,
     &MIXED_ARCHITECTURES,
     &MIXED_SANDBOXES,
     &NO_LIMITS,
@@ -345,13 +345,13 @@ pub(crate) const NO_SANDBOX: FindingKind = FindingKind {
     remedy: "Allow user namespaces as that node's startup summary or status says, and restart it. --sandbox=none accepts the risk.",
 };
 
-pub(crate) const SHARED_PORTS: FindingKind = FindingKind {
+pub(crate) const NO_BRIDGE: FindingKind = FindingKind {
     bit: 1 << 29,
-    id: "shared_ports",
-    state: HealthState::Degraded("shared ports"),
+    id: "no_bridge",
+    state: HealthState::Degraded("no bridge"),
     severity: Severity::Warning,
-    title: "Tests and scripts that ask for ports of their own get the host's on {nodes}, so they run one at a time, and the permission internet gives runners no network there",
-    remedy: "Install slirp4netns on the worker's PATH, and give the worker namespaces and access to /dev/net/tun. The next such action tries again.",
+    title: "Actions that ask for a bridge network are refused on {nodes}, and runners get no network there",
+    remedy: "Install slirp4netns on the worker's PATH, and give the worker namespaces, nftables in its kernel and access to /dev/net/tun. The next such action tries again.",
 };
 
 pub(crate) const MIXED_ARCHITECTURES: FindingKind = FindingKind {

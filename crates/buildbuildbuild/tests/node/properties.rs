@@ -5,7 +5,7 @@ use tonic::Code;
 
 use crate::{
     findings::check,
-    rig::{Files, Node, TEST},
+    rig::{Files, Node},
 };
 
 /// Uploads a script with properties written as `name=value name=value`.
@@ -159,7 +159,7 @@ async fn secrets_appear_in_no_refusal_page_or_log() {
 }
 
 #[tokio::test]
-async fn a_bridged_action_has_its_own_ports_or_is_told_that_it_has_not() {
+async fn a_bridged_action_has_its_own_ports_or_is_refused_with_the_cause() {
     bbb_testing::needs!(Root, Sandbox, Program("slirp4netns"));
     let programs = tempfile::tempdir().unwrap();
     let path = format!("PATH={}", programs.path().display());
@@ -171,12 +171,10 @@ async fn a_bridged_action_has_its_own_ports_or_is_told_that_it_has_not() {
         format!("python3 -c 'import socket; socket.create_server((\"127.0.0.1\", {port}))'");
     let request = action(&node, "dockerNetwork=standard", &script).await;
 
-    let done = node.execute(request.clone()).await;
-    assert!(done.stderr.contains("Address already in use"), "{done:?}");
-    let rows = "/data.json?q=SELECT+circumstances+FROM+actions";
-    let rows = node.await_text(rows, "had the host's ports").await;
-    assert!(rows.contains("PATH"), "{rows}");
-    node.await_text("/healthz", "shared ports").await;
+    let refusal = node.response(request.clone()).await.unwrap().status.unwrap();
+    assert_eq!(refusal.code, Code::FailedPrecondition as i32, "{refusal:?}");
+    assert!(refusal.message.contains("slirp4netns is not on the worker's PATH"), "{refusal:?}");
+    node.await_text("/healthz", "no bridge").await;
 
     let installed = std::env::split_paths(&std::env::var_os("PATH").unwrap())
         .map(|it| it.join("slirp4netns"))
@@ -253,13 +251,15 @@ async fn external_and_the_workers_default_can_be_a_bridge() {
 }
 
 #[tokio::test]
-async fn tests_that_get_no_bridge_run_one_at_a_time() {
-    let node = Node::start(&["--sandbox=none", "--worker_slots=4"]).await;
-    let folder = tempfile::tempdir().unwrap();
-    let port = folder.path().join("port").display().to_string();
-    let script = format!("{TEST} mkdir {port} && sleep 0.3 && rmdir {port}");
-    let properties = ["network=external", "dockerNetwork=standard", "network=bridge", "network=on"];
-    futures::future::join_all(properties.map(|it| stdout(&node, it, &script))).await;
+async fn a_worker_without_a_sandbox_refuses_a_bridge() {
+    let node = Node::start(&["--sandbox=none"]).await;
+    let response = node.response(action(&node, "network=external", "true").await).await.unwrap();
+    let status = response.status.unwrap();
+    assert!(
+        status.message.contains("a bridge network: the worker runs actions without"),
+        "{status:?}"
+    );
+    assert_eq!(stdout(&node, "network=on", "echo ran").await, "ran\n");
 }
 
 #[tokio::test]

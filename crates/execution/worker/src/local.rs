@@ -20,7 +20,7 @@ use bbb_staging::{LayerBudget, StagingChoice};
 use crate::{
     HostTools,
     coordinator::Coordinator,
-    error::{Error, within},
+    error::{Error, RetryCause, within},
     executor::{Executor, TaskReporter},
     folder::{
         block_groups::spread_over_block_groups,
@@ -38,7 +38,6 @@ use crate::{
     run::{
         CommandRunner, FinishedCommand, SandboxRunner,
         devices::{DeviceGrant, Devices},
-        host_ports::{HostPorts, NETWORK_NAMESPACE, PortUse},
         input_layer,
         persistent::{PersistentRunner, PersistentWorkers},
         runners::Runners,
@@ -69,7 +68,6 @@ pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     reclaimer: Arc<Reclaimer>,
     /// The devices, such as GPUs, that tasks take turns to use.
     devices: Devices,
-    ports: Arc<HostPorts>,
     /// The folders of `--sandbox_cache`, in which tools keep files from one action to the next.
     caches: Option<Arc<SandboxCaches>>,
     stager: S,
@@ -111,7 +109,6 @@ impl LocalExecutor {
         );
         Ok(Self {
             devices: Devices::new(&settings.offered),
-            ports: HostPorts::new(NETWORK_NAMESPACE.into()),
             sandbox,
             settings,
             coordinator,
@@ -209,7 +206,6 @@ impl LocalExecutor {
             capabilities: self.capabilities,
             reclaimer: self.reclaimer,
             devices: self.devices,
-            ports: self.ports,
             sandbox: self.sandbox,
             caches: self.caches,
             stager: stager(self.stager),
@@ -277,10 +273,10 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         let mut prepared = self.stage(task, report).await?;
         prepared.loaded.check_secrets()?;
         sandbox_config::check_capabilities(&prepared, settings, self.capabilities)?;
+        prepared.network = self.network(&prepared.loaded).await?;
         let fetched = clock.now();
         report.staged(prepared.staged);
         prepared.devices = self.take_devices(&prepared.loaded).await;
-        self.connect(&mut prepared, report).await?;
         report.wait_for_slot().await;
         self.reclaimer.ensure_space().await?;
         // If the task is cancelled, dropping `live_logs` reads the rest of stdout and stderr from
@@ -297,8 +293,8 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
             finished = Box::pin(self.rerun_without_overlay(finished, note, report)).await?;
         }
         finished.note_staging_of_failure();
-        // The next task need not wait for the upload.
-        finished.release_grants();
+        // The next task need not wait for the upload to get the devices.
+        finished.prepared.devices = None;
         let times = Times { fetched, ran: clock.now() };
         report.ran(usage::measurement(&finished.exit));
         let context = FinishContext {
@@ -317,36 +313,19 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         if claim.is_empty() { None } else { Some(Arc::new(self.devices.take(claim).await)) }
     }
 
-    /// Chooses the command's network. If that has the host's ports, waits until it may use them.
-    async fn connect(
-        &self,
-        prepared: &mut PreparedAction,
-        report: &TaskReporter,
-    ) -> Result<(), Error> {
-        let loaded = &prepared.loaded;
-        prepared.network =
-            sandbox_config::network(loaded, &self.settings, self.sandbox.features())?;
-        let mut port_use = PortUse::Shared;
+    /// Chooses the command's network. The host's never stands in for a bridge: a test whose own
+    /// server is broken could pass against another one there.
+    async fn network(&self, loaded: &LoadedAction) -> Result<Network, Error> {
+        let network = sandbox_config::network(loaded, &self.settings, self.sandbox.features())?;
         // Docker has a sandbox of its own, whose bridge its stager has checked.
-        if prepared.network == Network::Bridge
+        if network == Network::Bridge
             && !loaded.options.uses_docker
             && let Some(why) = self.sandbox.bridge_refusal().await
         {
-            prepared.network = Network::Host;
-            let note = format!("had the host's ports instead of its own: {why}");
-            prepared.notes.push(Note::Circumstance(note));
-            report.activity("waiting for the host's ports, because the worker has no bridge");
-            port_use = PortUse::Exclusive;
+            let why = format!("worker cannot give the action a bridge network: {why}");
+            return Err(Error::Retry(RetryCause::WorkerSettings, why));
         }
-        let has_host_ports =
-            prepared.network == Network::Host || !self.capabilities.isolates_network;
-        if has_host_ports && !loaded.is_compiler() {
-            prepared.ports = Some(Arc::new(self.ports.take(port_use, loaded.is_test()).await));
-        }
-        if port_use == PortUse::Exclusive {
-            report.activity("");
-        }
-        Ok(())
+        Ok(network)
     }
 
     /// Runs the command with the folders of `--sandbox_cache` mounted, and stops it if they outgrow

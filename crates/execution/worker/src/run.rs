@@ -1,7 +1,6 @@
 //! The third stage: runs the command of a staged action. [`CommandRunner`] is its interface.
 
 pub(crate) mod devices;
-pub(crate) mod host_ports;
 pub(crate) mod host_tools;
 pub(crate) mod idle_memory;
 pub(crate) mod input_layer;
@@ -33,8 +32,8 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 
 use self::{
-    devices::DeviceGrant, host_ports::PortGrant, sandbox_cache::CacheGuard,
-    sandbox_config::SandboxConfig, shortage::Shortage,
+    devices::DeviceGrant, sandbox_cache::CacheGuard, sandbox_config::SandboxConfig,
+    shortage::Shortage,
 };
 use crate::{
     coordinator::PersistentExecution,
@@ -86,7 +85,7 @@ pub struct FinishedCommand {
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
-    /// Set if the command did not get what it needs, such as memory, an image or ports of its own.
+    /// Set if the command did not get what it needs, such as memory or an image.
     /// It may have passed only for that reason, so its result is not cached.
     pub lacked_dependency: bool,
 }
@@ -117,16 +116,6 @@ impl FinishedCommand {
     /// is not.
     pub(crate) fn is_kept(&self, settings: &Settings) -> bool {
         settings.keep.keeps(self.exit.has_passed()) && !self.wrote_too_much
-    }
-
-    /// Lets the next task have the devices and the host's ports.
-    pub(crate) fn release_grants(&mut self) {
-        self.prepared.devices = None;
-        if self.prepared.ports.take().is_some_and(|ports| ports.was_disturbed()) {
-            self.lacked_dependency = true;
-            let note = "not cached, because it shared those ports with another action";
-            self.add_notes([Note::Circumstance(note.into())]);
-        }
     }
 }
 
@@ -251,7 +240,6 @@ impl PreparedAction {
                 _inputs: Arc::clone(&self.inputs),
                 _image: self.image.as_ref().map(|image| Arc::clone(&image.guard)),
                 _devices: self.devices.clone(),
-                _ports: self.ports.clone(),
                 _cache: self.cache.clone(),
                 _alive: alive,
             })),
@@ -315,7 +303,6 @@ struct ExecutionGuard {
     _inputs: Arc<StagedInputs>,
     _image: Option<Arc<dyn Any + Send + Sync>>,
     _devices: Option<Arc<DeviceGrant>>,
-    _ports: Option<Arc<PortGrant>>,
     _cache: Option<Arc<CacheGuard>>,
     _alive: oneshot::Sender<()>,
 }

@@ -201,8 +201,8 @@ async fn report_bridge_network(check: &mut Check<'_>, sandbox: &LinuxSandbox) {
         }
         Some(why) => check.warning(
             why,
-            "Tests and scripts that ask for a bridge get the host's ports, so they run one at a time. Calls of run get no network.",
-            "Install slirp4netns, and let the node's user open /dev/net/tun.",
+            "Actions that ask for a bridge network are refused. Calls of run get no network.",
+            "Install slirp4netns, let the node's user open /dev/net/tun, and use a kernel with the modules nf_tables and nft_reject_inet.",
         ),
     }
 }

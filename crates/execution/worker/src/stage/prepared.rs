@@ -20,7 +20,7 @@ use crate::{
     },
     load::LoadedAction,
     note::Note,
-    run::{devices::DeviceGrant, host_ports::PortGrant, sandbox_cache::CacheGuard},
+    run::{devices::DeviceGrant, sandbox_cache::CacheGuard},
     stage::{damage_check::DiskDamageCheck, image::StagedImage, input_layer::InputLayer},
 };
 
@@ -51,8 +51,6 @@ pub struct PreparedAction {
     pub(crate) network: Network,
     /// The fingerprint of the host's tools when the action was staged.
     pub(crate) tools_at_start: Option<String>,
-    /// Set while the command runs, if it may open ports of the host.
-    pub(crate) ports: Option<Arc<PortGrant>>,
     /// The folders of `--sandbox_cache`, if the command gets them.
     pub(crate) cache: Option<Arc<CacheGuard>>,
     pub(crate) folder: SharedFolder,
@@ -82,7 +80,6 @@ impl PreparedAction {
             devices: None,
             network: Network::Loopback,
             tools_at_start: None,
-            ports: None,
             cache: None,
             folder,
             damage_check,

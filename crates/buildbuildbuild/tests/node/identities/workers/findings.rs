@@ -27,7 +27,7 @@ async fn bad_workers_fail_no_action_and_any_node_names_them() {
     // Without a PATH, the worker finds no slirp4netns.
     node.respond_to("true", asking_for("dockerNetwork", "bridge")).await;
     for text in [
-        "get the host's on w@worker/good",
+        "a bridge network are refused on w@worker/good",
         "w@worker/new: --default_image is docker://registry.invalid/new, but its node has none",
         "More than one worker is called w@worker/good",
     ] {
