@@ -212,6 +212,23 @@ def test_a_machine_with_the_package(machines: Machines) -> None:
     wait_for("the node listens on the late address", lambda: f"{node.address}:1234" in node.run("ss -Htln"))
 
 
+def test_a_machine_with_slots_gets_slirp4netns(machines: Machines, operator: Shell) -> None:
+    """The machines have no network, so their archive is a folder with a stand-in for the package. Only the third has no archive."""
+    archive = """cd /srv; mkdir -p files/DEBIAN; install -D /bin/false files/usr/bin/slirp4netns
+        printf 'Package: slirp4netns\\nVersion: 1\\nArchitecture: all\\n' | tee Packages >files/DEBIAN/control
+        dpkg-deb --build files a.deb; printf 'Filename: ./a.deb\\nSize: %s\\nSHA256: %.64s\\n' $(stat -c %s a.deb) "$(sha256sum a.deb)" >>Packages
+        echo 'deb [trusted=yes] file:/srv ./' >/etc/apt/sources.list"""
+    nodes = [machines.boot(number) for number in (1, 2, 3)]
+    for node in nodes:
+        node.run("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/*")
+    for node in nodes[:2]:
+        node.run(archive)
+    operator.run(f"buildbuildbuild {INIT}")
+    output = operator.run("buildbuildbuild deploy node1 node2=0 node3")
+    assert "node1: installed slirp4netns" in output and "node3: cannot install slirp4netns: E: " in output, output
+    assert [(node.root / "usr/bin/slirp4netns").exists() for node in nodes] == [True, False, False]
+
+
 @pytest.mark.upgrade
 def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -> None:
     nodes = [machines.boot(number) for number in (1, 2, 3)]

@@ -138,6 +138,26 @@ publish() {
   rm "$state/roster"
 }
 
+# provide PROGRAM: installs the package of that name if the program is missing, and says what has happened.
+provide() {
+  ! command -v "$1" >/dev/null || return 0
+  if log=$(install_package "$1" 2>&1 </dev/null); then echo "installed $1"; else echo "cannot install $1: $(echo "$log" | tail -n 1)"; fi
+}
+install_package() {
+  if command -v apt-get >/dev/null; then
+    export DEBIAN_FRONTEND=noninteractive
+    set -- apt-get -o DPkg::Lock::Timeout=120 install --yes --no-install-recommends --no-remove "$1"
+    # A new machine has no lists of packages, or outdated ones.
+    "$@" || { apt-get update && "$@"; }
+  elif command -v dnf >/dev/null; then
+    dnf install --assumeyes "$1"
+  elif command -v zypper >/dev/null; then
+    zypper --non-interactive install "$1"
+  else
+    echo 'the machine has neither apt-get, dnf nor zypper' && false
+  fi
+}
+
 # with_status COMMAND...: meanwhile prints what the stopping node waits for.
 with_status() {
   while sleep 1 >/dev/null; do echo "$status_mark$(property StatusText)"; done 2>/dev/null &

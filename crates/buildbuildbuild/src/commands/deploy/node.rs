@@ -134,6 +134,12 @@ impl Node {
             let settings = settings.replace(worker::NO_TOKEN, &token);
             session.send("receive settings", settings.as_bytes()).await?;
         }
+        if self.plan.has_slots || *is_worker {
+            // Only some actions need it, so a failure stops nothing.
+            for line in session.step("provide", &["slirp4netns"]).await?.lines() {
+                print(&format!("{session}: {line}\n"));
+            }
+        }
         let needs = folder.needs_of(*is_worker);
         let folders = Vec::from_iter(needs.folders().map(|it| it.to_string_lossy()));
         match session.step("restart", &Vec::from_iter(folders.iter().map(|it| &**it))).await {
