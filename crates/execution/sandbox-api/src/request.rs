@@ -205,8 +205,9 @@ pub fn is_normal_path(path: &Path, is_absolute: bool) -> bool {
 pub enum Network {
     /// Only a loopback interface of its own.
     Loopback,
-    /// A private network namespace with outbound access to whatever the host reaches. Not for
-    /// [`crate::Sandbox::spawn`], and only if [`crate::Sandbox::bridge_refusal`] returns `None`.
+    /// A private network namespace with outbound access to whatever the host reaches, except
+    /// link-local addresses and the clouds' metadata services. Not for [`crate::Sandbox::spawn`],
+    /// and only if [`crate::Sandbox::bridge_refusal`] returns `None`.
     Bridge,
     /// A bridge that reaches only the host's name servers, and the addresses that
     /// [`crate::Sandbox::restrict_internet`] has left open.
@@ -222,12 +223,6 @@ impl Network {
     #[must_use]
     pub const fn is_bridged(self) -> bool {
         matches!(self, Self::Bridge | Self::Internet | Self::Withheld)
-    }
-
-    /// Whether it is a bridge with a packet filter.
-    #[must_use]
-    pub const fn has_firewall(self) -> bool {
-        matches!(self, Self::Internet | Self::Withheld)
     }
 }
 

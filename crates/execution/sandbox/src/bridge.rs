@@ -6,7 +6,7 @@
 //! socket to `slirp4netns`. That program writes a byte there when it is ready, and exits when the
 //! init has gone, also if the node was killed.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -30,8 +30,9 @@ const SUBNET: &str = "198.19.255.0/24";
 /// The address at which an action reaches the host's loopback interface.
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 2);
 
-/// The address at which an action reaches the host's first name server.
+/// The addresses at which an action reaches the host's first name server.
 pub(crate) const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
+pub(crate) const IPV6_NAME_SERVER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
 
 pub(crate) const INTERFACE: &str = "eth0";
 
@@ -51,22 +52,19 @@ pub(crate) struct Bridge {
     /// Kept open, because `slirp4netns` opens the namespaces through `/proc`.
     _namespaces: [OwnedFd; 2],
     /// Gets further rules while it is kept.
-    pub(crate) firewall: Option<Arc<Firewall>>,
+    pub(crate) firewall: Arc<Firewall>,
 }
 
 impl Bridge {
     /// Waits for the init's namespaces and starts the program. `None` if the init exits without
-    /// sending them. A `kind` with a firewall first gets one of `firewalls`.
+    /// sending them. The network first gets one of `firewalls`.
     pub(crate) async fn start(
         socket: InitSocket,
         kind: Network,
         firewalls: &Firewalls,
     ) -> io::Result<Option<Self>> {
-        let mut firewall = None;
-        if kind.has_firewall() {
-            let Some([netfilter]) = socket.receive().await? else { return Ok(None) };
-            firewall = Some(firewalls.add(netfilter, kind).await?);
-        }
+        let Some([netfilter]) = socket.receive().await? else { return Ok(None) };
+        let firewall = firewalls.add(netfilter, kind).await?;
         let Some(namespaces) = socket.receive::<2>().await? else { return Ok(None) };
         let fd_folder = fs::canonicalize("/proc/self/fd")?;
         let [network, user] =
@@ -101,7 +99,7 @@ impl Bridge {
 
     /// Returns when the program has ended. Kills it if its firewall fails.
     pub(crate) async fn serve(&mut self) {
-        let Some(firewall) = self.firewall.clone() else { return self.read_stderr().await };
+        let firewall = Arc::clone(&self.firewall);
         tokio::select! {
             () = self.read_stderr() => {}
             () = firewall.failure.notified() => {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::Arc;
 
 use bbb_dyn_async::dyn_async;
 
@@ -82,7 +83,7 @@ impl Session for LinuxSession {
     }
 
     async fn open_network(&mut self, network: Network) -> Result<(), Error> {
-        let firewall = self.bridge.as_ref().and_then(|bridge| bridge.firewall.clone());
+        let firewall = self.bridge.as_ref().map(|bridge| Arc::clone(&bridge.firewall));
         let firewall = firewall.ok_or_else(|| Error::Invalid("no network is withheld".into()))?;
         let opened = self.firewalls.open(firewall, network).await;
         opened.map_err(|source| Error::Setup { what: "open a network".into(), source })

@@ -1,4 +1,5 @@
-//! A minimal nftables client, whose tables each have one chain for outgoing IPv4 and IPv6 packets.
+//! A minimal nftables client, whose tables each have one chain for all IPv4 and IPv6 packets that
+//! leave: those of the namespace's own processes, and those that it forwards for containers.
 //! The numbers of attributes are those of `linux/netfilter/nf_tables.h`.
 
 use std::io;
@@ -6,14 +7,15 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 
-use libc::{NFT_CMP_EQ, NFT_CMP_GTE, NFT_CMP_LTE};
+use libc::{NFT_CMP_EQ, NFT_CMP_GTE, NFT_CMP_LTE, NFT_CMP_NEQ};
 use rustix::net::{RecvFlags, SendFlags};
+
+use crate::bridge::INTERFACE;
 
 /// A batch must fit the socket's buffer, and a rule has about 300 bytes.
 const RULES_PER_BATCH: usize = 64;
 
 const NLMSGHDR_BYTES: usize = 16;
-const LOOPBACK_INDEX: u32 = 1;
 const DNS_PORT: u16 = 53;
 
 /// The ICMPv6 types of a neighbor solicitation and a neighbor advertisement (RFC 4861).
@@ -21,8 +23,8 @@ const NEIGHBOR_DISCOVERY: [u8; 2] = [135, 136];
 
 /// The first rule that matches a packet decides. Without one, the packet is accepted.
 pub(super) enum Rule {
-    /// Packets that stay in the namespace.
-    AcceptLoopback,
+    /// Packets that do not cross the bridge.
+    AcceptInternal,
     /// IPv6 finds its gateway by these packets, which only the kernel can send.
     AcceptNeighborDiscovery,
     /// Packets to port 53 of this address, with this IP protocol.
@@ -41,8 +43,9 @@ impl Rule {
             |offset, length| payload(libc::NFT_PAYLOAD_TRANSPORT_HEADER, offset, length);
         let protocol = |number| meta_equals(libc::NFT_META_L4PROTO, &[number]);
         match self {
-            Self::AcceptLoopback => {
-                [meta_equals(libc::NFT_META_OIF, &LOOPBACK_INDEX.to_ne_bytes()), accept()].concat()
+            Self::AcceptInternal => {
+                let name = [INTERFACE.as_bytes(), b"\0"].concat();
+                [meta(libc::NFT_META_OIFNAME), compare(NFT_CMP_NEQ, &name), accept()].concat()
             }
             Self::AcceptNeighborDiscovery => [
                 meta_equals(libc::NFT_META_NFPROTO, &[libc::NFPROTO_IPV6 as u8]),
@@ -66,14 +69,32 @@ impl Rule {
     }
 }
 
-/// Creates a table and its empty chain, which has the same name.
+/// Creates a table and its empty chain, which has the same name. A chain for each hook leads there.
 pub(super) fn create_chain(socket: &OwnedFd, name: &[u8]) -> io::Result<()> {
-    // The hook's number and priority.
-    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_OUT), number(2, 0)]);
-    // The chain's table, name, hook and type.
-    let chain = [attribute(1, name), attribute(3, name), hook, attribute(7, b"filter\0")];
     let table = attribute(1, name);
-    commit(socket, &[(libc::NFT_MSG_NEWTABLE, table), (libc::NFT_MSG_NEWCHAIN, chain.concat())])
+    let chain = [table.clone(), attribute(3, name)].concat();
+    let mut requests =
+        vec![(libc::NFT_MSG_NEWTABLE, table.clone()), (libc::NFT_MSG_NEWCHAIN, chain)];
+    for (base, hook) in
+        [(&b"output\0"[..], libc::NF_INET_LOCAL_OUT), (b"forward\0", libc::NF_INET_FORWARD)]
+    {
+        // The hook's number and priority.
+        let hook = nested(4, &[number(1, hook), number(2, 0)]);
+        // The chain's table, name, hook and type.
+        let chain = [table.clone(), attribute(3, base), hook, attribute(7, b"filter\0")];
+        requests.push((libc::NFT_MSG_NEWCHAIN, chain.concat()));
+        requests.push(new_rule(
+            name,
+            base,
+            verdict(&[number(1, libc::NFT_JUMP), attribute(2, name)]),
+        ));
+    }
+    commit(socket, &requests)
+}
+
+fn new_rule(table: &[u8], chain: &[u8], expressions: Vec<u8>) -> (i32, Vec<u8>) {
+    let body = [attribute(1, table), attribute(2, chain), nested(4, &[expressions])];
+    (libc::NFT_MSG_NEWRULE, body.concat())
 }
 
 pub(super) fn delete_table(socket: &OwnedFd, name: &[u8]) -> io::Result<()> {
@@ -86,12 +107,7 @@ pub(super) fn append(
     name: &[u8],
     rules: impl Iterator<Item = Rule>,
 ) -> io::Result<()> {
-    let request = |rule: Rule| {
-        // The rule's table, chain and expressions.
-        let body = [attribute(1, name), attribute(2, name), nested(4, &[rule.expressions()])];
-        (libc::NFT_MSG_NEWRULE, body.concat())
-    };
-    let requests = Vec::from_iter(rules.map(request));
+    let requests = Vec::from_iter(rules.map(|rule| new_rule(name, name, rule.expressions())));
     requests.chunks(RULES_PER_BATCH).try_for_each(|batch| commit(socket, batch))
 }
 
@@ -150,8 +166,12 @@ fn destination_in(range: &RangeInclusive<IpAddr>) -> Vec<u8> {
 }
 
 fn meta_equals(key: i32, value: &[u8]) -> Vec<u8> {
-    let load = expression(b"meta\0", &[number(1, libc::NFT_REG_1), number(2, key)]);
-    [load, compare(NFT_CMP_EQ, value)].concat()
+    [meta(key), compare(NFT_CMP_EQ, value)].concat()
+}
+
+/// Loads a property of the packet into the register.
+fn meta(key: i32) -> Vec<u8> {
+    expression(b"meta\0", &[number(1, libc::NFT_REG_1), number(2, key)])
 }
 
 /// Loads bytes of a header into the register.
@@ -167,7 +187,12 @@ fn compare(operator: i32, value: &[u8]) -> Vec<u8> {
 }
 
 fn accept() -> Vec<u8> {
-    let verdict = nested(2, &[number(1, libc::NF_ACCEPT)]);
+    verdict(&[number(1, libc::NF_ACCEPT)])
+}
+
+/// `attributes` are the verdict's code, and the chain of a jump.
+fn verdict(attributes: &[Vec<u8>]) -> Vec<u8> {
+    let verdict = nested(2, attributes);
     expression(b"immediate\0", &[number(1, libc::NFT_REG_VERDICT), nested(2, &[verdict])])
 }
 

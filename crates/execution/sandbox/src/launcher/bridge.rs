@@ -20,16 +20,15 @@ use super::mount_paths::{mount_tmpfs, set_attributes};
 use super::netlink;
 use super::network;
 use super::template::RESOLV_CONF;
-use crate::bridge::{HOST, INTERFACE, NAME_SERVER};
+use crate::bridge::{HOST, INTERFACE, IPV6_NAME_SERVER, NAME_SERVER};
+use crate::descriptors;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
-use crate::{Network, descriptors};
 
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `slirp4netns` has no option for its IPv6 network.
 const IPV6_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x100);
 const IPV6_GATEWAY: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 2);
-const IPV6_NAME_SERVER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
 
 /// The socket whose other end `slirp4netns` has.
 pub(super) struct Connection(UnixStream);
@@ -40,7 +39,6 @@ impl Connection {
     pub(super) fn enter(
         inner: Option<&InnerNamespaces>,
         socket: OwnedFd,
-        kind: Network,
     ) -> Result<Self, SetupError> {
         // The action gets IPv6 only if the host has it, because programs would otherwise try IPv6
         // first and fail.
@@ -50,9 +48,7 @@ impl Connection {
         // Ignore router advertisements, which would add an address while the command runs.
         let _ = fs::write("/proc/sys/net/ipv6/conf/default/accept_ra", "0");
         let mut socket = UnixStream::from(socket);
-        if kind.has_firewall() {
-            send_netfilter_socket(&socket).during(SetupStep::Firewall)?;
-        }
+        send_netfilter_socket(&socket).during(SetupStep::Firewall)?;
         connect(&mut socket, network, has_ipv6).during(SetupStep::Bridge)?;
         Ok(Self(socket))
     }

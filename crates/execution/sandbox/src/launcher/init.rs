@@ -262,7 +262,7 @@ fn isolate(
         Network::Loopback => Some(shared.networks.enter(network)?),
         Network::Bridge | Network::Internet | Network::Withheld | Network::Host => None,
     };
-    let connect = |socket| bridge::Connection::enter(inner, socket, launch.network);
+    let connect = |socket| bridge::Connection::enter(inner, socket);
     let bridge = bridge_socket.map(connect).transpose()?;
     if let Some((port, node)) = launch.loopback_port.zip(port_socket) {
         network::send_listener(port, &node)?;

@@ -135,6 +135,63 @@ print(gethostbyname("service.example"))'"#;
     assert_eq!(finished.stdout, "True False\n10.0.2.9\n", "{}", finished.stderr);
 }
 
+/// It reads the rules, and sends nothing to these addresses.
+#[tokio::test]
+async fn every_bridge_closes_link_local_addresses_except_for_the_hosts_name_server() {
+    bbb_testing::needs!(Nobody, Sandbox, Program("nft"), Program("slirp4netns"));
+    if !is_in_own_host("every_bridge_closes_link_local") {
+        return;
+    }
+    // Only root can read the rules.
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    fs::write("/run/resolve/stub", "nameserver 169.254.0.53\n").unwrap();
+    let rig = Rig::new(Mode::Namespaces).await;
+    rig.sandbox.restrict_internet(Vec::new()).await.unwrap();
+    for network in [Network::Bridge, Network::Internet, Network::Withheld] {
+        let (staged, request) =
+            bridged(&rig, "echo runs; until test -e /tmp/go; do sleep 0.01; done");
+        let reading = async {
+            until(|| !staged.stdout().is_empty()).await;
+            let rules = rules_of_the_running_command();
+            fs::write(staged.folder.join("tmp/go"), "").unwrap();
+            rules
+        };
+        let (_, rules) = tokio::join!(rig.run(&staged, Request { network, ..request }), reading);
+        // Versions of `nft` print a range in one of two ways.
+        let rules = rules.replace(" ip daddr <= ", "-").replace(" ip6 daddr <= ", "-");
+        let mut rest = rules.as_str();
+        for part in [
+            "oifname != \"eth0\" accept",
+            "169.254.0.53 udp dport 53 accept",
+            "169.254.0.0-169.254.255.255 reject",
+            "fe80::-febf:ffff:ffff:ffff:ffff:ffff:ffff:ffff reject",
+            "fd00:ec2::-fd00:ec2::ffff:ffff:ffff:ffff reject",
+            "hook output",
+            "jump metadata",
+            "hook forward",
+            "jump metadata",
+        ] {
+            rest = rest.split_once(part).unwrap_or_else(|| panic!("{part} in {rules}")).1;
+        }
+    }
+}
+
+/// The table `metadata` in the network namespace that the latest `slirp4netns` serves.
+fn rules_of_the_running_command() -> String {
+    let bridge = running_bridges().pop().unwrap().as_raw_nonzero();
+    let line = fs::read_to_string(format!("/proc/{bridge}/cmdline")).unwrap();
+    let words = Vec::from_iter(line.split_terminator('\0'));
+    let listing = Command::new("nsenter")
+        .arg(format!("--net={}", words[words.len() - 2]))
+        .args(["nft", "list", "table", "inet", "metadata"])
+        .output()
+        .unwrap();
+    assert!(listing.status.success(), "{listing:?}");
+    String::from_utf8(listing.stdout).unwrap()
+}
+
 #[tokio::test]
 async fn a_bridge_that_cannot_start_or_that_ends_gives_no_result() {
     bbb_testing::needs!(Nobody, Sandbox, Program("ip"), Program("slirp4netns"));
