@@ -27,8 +27,8 @@ x-node: &node
     BBB_ALLOW_ANYONE: "true"
     BBB_PUBLIC_URL: http://127.0.0.1:1234
     BBB_WORKER_SLOTS: 2
-    # A node also starts where the host refuses its sandbox, as Ubuntu 24.04 does. `status` then says so.
-    BBB_SANDBOX: auto
+    # Where the host refuses the sandbox, as Ubuntu 24.04 does, a node starts only with `none`.
+    BBB_SANDBOX: ${BBB_SANDBOX:-namespaces}
     BBB_CACHE_SIZE: 5GiB
     BBB_BUCKET: s3://builds/main
     BBB_BUCKET_SIZE: 10GiB

@@ -137,19 +137,21 @@ def test_a_new_trial_works_on_a_host_that_refuses_the_sandbox(monkeypatch: pytes
     for name in ("refusing-host.yaml", "refusing-host.json"):
         shutil.copy(Path(__file__).with_name(name), COPY)
     monkeypatch.setenv("COMPOSE_FILE", "compose.yaml:compose.override.yaml:refusing-host.yaml")
-    status = follow("start-it", COPY)
-    assert "3 members" in status
-    assert "no sandbox" in status
-    assert "The node runs under a seccomp filter" in status
+    monkeypatch.delenv("BBB_SANDBOX", raising=False)
+    log = run("! docker compose up --wait && docker compose logs", COPY)
+    assert "The node runs under a seccomp filter" in log and "--sandbox=none" in log
+    monkeypatch.setenv("BBB_SANDBOX", "none")
+    assert "3 members" in follow("start-it", COPY)
     run("bazel clean", EXAMPLE)
     output = follow("build-the-example", COPY)
     assert "2 tests pass" in output
     assert processes(output).keys() == {"remote"}
 
     monkeypatch.delenv("COMPOSE_FILE")
+    monkeypatch.delenv("BBB_SANDBOX")
     run("docker compose up --wait", COPY)
     wait_for("all workers are back", is_whole)
-    assert "no sandbox" not in run("docker compose exec node-1 buildbuildbuild status", COPY)
+    assert "actions run in namespaces" in run("docker compose logs node-1", COPY)
 
 
 def follow(anchor: str, folder: Path) -> str:

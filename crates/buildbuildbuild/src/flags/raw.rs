@@ -254,8 +254,8 @@ pub struct Flags {
     /// /build keeps a new cache from that [default: what the cache has]
     #[arg(long, value_name = "PATH", help_heading = ACTIONS)]
     pub exec_root: Option<String>,
-    /// namespaces (refuse to run without), none, or auto (the best there is). Limits on memory and
-    /// CPU need cgroup v2, or cgroup v1 and root [default: auto]
+    /// namespaces (refuse to run without), none, or auto (run without only on loopback). Limits on
+    /// memory and CPU need cgroup v2, or cgroup v1 and root [default: auto]
     #[arg(long, value_name = "KIND", help_heading = ACTIONS)]
     pub sandbox: Option<String>,
     /// Give actions the network without a platform property: bridge (with ports of their own), true

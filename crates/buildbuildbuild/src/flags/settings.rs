@@ -285,7 +285,7 @@ impl Settings {
     /// The settings of a sandbox whose actions work in `folder`.
     pub fn sandbox_config(&self, folder: &Path) -> bbb_sandbox::Config {
         bbb_sandbox::Config {
-            mode: self.sandbox,
+            mode: self.sandbox_mode(),
             extra_system_folders: self.folders.shown.clone(),
             image_folders: self.folders.in_images.clone(),
             cache_points: self.folders.caches.clone(),

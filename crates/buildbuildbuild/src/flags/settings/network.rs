@@ -1,5 +1,5 @@
 //! Validates `--platform=network=off`, with which a worker denies all actions the host's network,
-//! against the sandbox flags.
+//! against the sandbox flags. Also decides from a node's addresses whether it needs a sandbox.
 
 use bbb_sandbox::Mode;
 
@@ -7,6 +7,14 @@ use super::Settings;
 use crate::flags::error::FlagError;
 
 impl Settings {
+    /// `--sandbox`, in which `auto` requires namespaces if other machines can reach the node.
+    pub(super) fn sandbox_mode(&self) -> Mode {
+        let gossip = self.cluster.as_ref().map(|cluster| cluster.bind);
+        let mut addresses = [Some(self.listen), self.web_ui.listen, gossip].into_iter().flatten();
+        let is_reachable = addresses.any(|address| !address.ip().to_canonical().is_loopback());
+        if self.sandbox == Mode::Auto && is_reachable { Mode::Namespaces } else { self.sandbox }
+    }
+
     /// Whether `--platform` forbids the host's network.
     pub fn forbids_network(&self) -> bool {
         let forbids = |(name, value): &(String, String)| bbb_platform::forbids_network(name, value);

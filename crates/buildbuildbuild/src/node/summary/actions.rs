@@ -46,7 +46,12 @@ pub(crate) fn sandbox_remedy(error: &StartError, settings: &Settings) -> (&'stat
         _ if !settings.folders.caches.is_empty() => {
             ("--sandbox_cache needs namespaces", NamespaceRefusal::diagnose(error).remedy)
         }
-        _ => ("--sandbox", NamespaceRefusal::diagnose(error).remedy),
+        _ if settings.sandbox == Mode::None => ("--sandbox", NamespaceRefusal::diagnose(error).remedy),
+        _ => {
+            let remedy = NamespaceRefusal::diagnose(error).remedy;
+            let risk = "With --sandbox=none, actions run anyway, and can read and change all that the node can";
+            ("--sandbox", format!("{risk}. To get a sandbox instead: {remedy}"))
+        }
     }
 }
 
