@@ -17,9 +17,9 @@ genrule(
     cmd = "for file in $(OUTS); do echo $$file >$$file; done",
 )
 
-# Runs until the test creates /opt/finish on the node's system. Fails the build if it gets SIGTERM.
+# Runs until the test creates /opt/gates/finish on the node's system. Fails the build if it gets SIGTERM.
 genrule(
     name = "waits",
     outs = ["waits.txt"],
-    cmd = "trap 'exit 1' TERM; until [ -e /opt/finish ]; do sleep 0.1; done; echo finished >$@",
+    cmd = "trap 'exit 1' TERM; until [ -e /opt/gates/finish ]; do sleep 0.1; done; echo finished >$@",
 )

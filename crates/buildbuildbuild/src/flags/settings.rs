@@ -290,6 +290,7 @@ impl Settings {
             image_folders: self.folders.in_images.clone(),
             cache_points: self.folders.caches.clone(),
             hidden: self.hidden_paths(),
+            is_secret_folder: hidden::is_folder_of_init,
             forbids_network: self.forbids_network(),
             devices: self.actions.all_devices(),
             nested_namespaces: self.actions.nested_namespaces,
@@ -343,6 +344,9 @@ fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), FlagEr
             "--sandbox=none cannot block network access: use --sandbox=namespaces or leave out \
              --sandbox_network=false",
         );
+    }
+    if settings.sandbox == Mode::None && settings.is_bridged {
+        return refuse("--sandbox_network=bridge needs a sandbox: leave it or --sandbox=none out");
     }
     if settings.sandbox == Mode::None && !settings.folders.caches.is_empty() {
         return refuse(

@@ -320,6 +320,10 @@ fn invalid_flags_give_one_line_errors() {
         (&["--bind_host=127.0.0.1", "--advertise_host=::1"], "have different IP versions"),
         (&["--tls_client_ca=a"], "--tls_client_ca needs --tls_cert and --tls_key"),
         (
+            &["--sandbox=none", "--sandbox_network=bridge"],
+            "--sandbox_network=bridge needs a sandbox",
+        ),
+        (
             &["--sandbox=none", "--sandbox_network=false"],
             "--sandbox=none cannot block network access",
         ),

@@ -33,6 +33,39 @@ fn refusal(line: &[String], flags: &[&str]) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
+#[test]
+fn without_namespaces_a_worker_that_other_machines_reach_exits() {
+    bbb_testing::needs!(Sandbox, Program("ip"));
+    let mut line = command_after("ip link set lo up; echo 1 >/proc/sys/user/max_user_namespaces");
+    // Nothing reaches this network namespace.
+    line.insert(1, "--net".into());
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path().display();
+    let node = "--port=0 --autojoin_udp=false --worker_slots=1";
+    let member = format!("--listen=127.0.0.1 --bucket={at}/bucket --advertise_host=127.0.0.1");
+    for words in [
+        format!("{node} --listen=0.0.0.0"),
+        format!("{node} --listen=127.0.0.1 --pages_listen=0.0.0.0:8080"),
+        format!("{node} {member} --bind_host=0.0.0.0 --bind_port=0"),
+        format!("doctor {node} --listen=0.0.0.0"),
+        "worker --server=grpc://127.0.0.1:1 --sandbox=auto".into(),
+    ] {
+        let output = Command::new("timeout")
+            .arg("60")
+            .args(&line)
+            .args(words.split(' '))
+            .arg(format!("--cache_dir={at}/cache"))
+            .env("BBB_TOKEN", if words.starts_with("worker") { "token" } else { "" })
+            .output()
+            .unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{words}: {text}");
+        for part in ["--sandbox=none", "user.max_user_namespaces"] {
+            assert!(text.contains(part), "{words}: {text}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn actions_see_neither_the_bucket_nor_credentials_below_opt() {
     bbb_testing::needs!(Sandbox);
@@ -46,10 +79,30 @@ async fn actions_see_neither_the_bucket_nor_credentials_below_opt() {
          export HOME=/opt/home AWS_CONFIG_FILE=/opt/aws-config AWS_WEB_IDENTITY_TOKEN_FILE=/opt/token"
     );
     let flags = ["--bucket=/opt/bucket", "--secret_key_file=key", "--config=/opt/tools/settings"];
-    let flags = [flags, MEMBER].concat();
+    let flags = [&flags[..], &MEMBER, &["--sandbox_folder=/opt"]].concat();
     let node = Node::start_by(&command_after(&setup), tempfile::tempdir().unwrap(), &flags).await;
     let done = node.run(&Files::new(), "find /opt -type f").await;
     assert_eq!((&*done.stdout, &*done.stderr), ("/opt/tools/cc\n", ""));
+}
+
+#[tokio::test]
+async fn actions_see_no_folder_of_init() {
+    bbb_testing::needs!(Sandbox);
+    // The node's own folder lies too deep for the search. No flag names the others.
+    let own = "/opt/a/b/c/own";
+    let setup = format!(
+        "mount -t tmpfs none /opt; mount -t tmpfs none /usr/local; cd /opt
+         for dir in {own} /opt/a/staging /usr/local/etc/old; do /proc/self/fd/3 init --listen=127.0.0.1 --tls_names=localhost --dir=$dir >&2; done
+         mkdir other; touch other/cluster.env"
+    );
+    let flags = ["--sandbox_folder=/opt", &format!("--registry_config={own}/registries")];
+    let line = command_after(&format!("{setup}; echo {{}} >{own}/registries"));
+    let node = Node::start_by(&line, tempfile::tempdir().unwrap(), &flags).await;
+    let done = node.run(&Files::new(), "find /opt /usr/local ! -type d").await;
+    assert_eq!((&*done.stdout, &*done.stderr), ("/opt/other/cluster.env\n", ""));
+
+    let error = refusal(&command_after(&setup), &[&format!("--sandbox_folder={own}")]);
+    assert!(error.contains(&format!("the node hides {own} from them")), "{error}");
 }
 
 #[test]

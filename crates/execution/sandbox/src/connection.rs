@@ -68,7 +68,7 @@ impl LauncherConnection {
             .stdout(Stdio::from(writer))
             .spawn()
             .map_err(StartError::Execute)?;
-        let frame = wire::to_frame(&Call::Configure(settings.clone()))
+        let frame = wire::to_frame(&Call::Configure(Box::new(settings.clone())))
             .map_err(|_| StartError::Config("folders are too many or too long".into()))?;
         let mut child = ReapedOnDrop(child);
         let features = match (&ours).write_all(&frame).and_then(|()| wire::read_body(&mut reports))

@@ -1,5 +1,5 @@
 //! Plans how to hide the node's secrets and own folders ([`crate::Config::hidden`]) where they lie
-//! inside host folders that actions see, such as `/etc`. Also detects when the host has changed so
+//! inside host folders that actions see, such as `/usr`. Also detects when the host has changed so
 //! that the launcher must be restarted with a new plan. `launcher::hiding` makes the mounts.
 //!
 //! Planning runs in the node, which can resolve paths that the launcher's user cannot. The kernel
@@ -44,16 +44,13 @@ pub(crate) struct HidingPlan {
     /// The folders of `hidden_paths.files`. Actions see each as it was listed when the launcher
     /// started.
     rebuilt_folders: Vec<(PathBuf, Option<FileVersion>)>,
-    /// Host files that the launcher mounts over, such as `/etc/passwd`. Replacing such a file
-    /// detaches the mount.
-    overmounted_files: Vec<(PathBuf, Option<FileVersion>)>,
     /// Folders that the launcher holds open. It does not see one that is deleted and made again.
     open_folders: Vec<(PathBuf, Option<FileVersion>)>,
 }
 
 /// Identifies a file and its last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileVersion {
+pub(crate) struct FileVersion {
     /// Device and inode number.
     inode: (u64, u64),
     changed: SystemTime,
@@ -105,21 +102,9 @@ impl HidingPlan {
         plan
     }
 
-    /// Makes the plan outdated as soon as one of the files `paths` changes.
-    pub(crate) fn watch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
-        self.overmounted_files.extend(paths.map(versioned));
-    }
-
     /// Makes the plan outdated once another folder stands at one of these paths.
     pub(crate) fn watch_folders(&mut self, folders: &[PathBuf]) {
         self.open_folders.extend(folders.iter().map(|folder| versioned(folder)));
-    }
-
-    /// Stops watching the files `paths`.
-    pub(crate) fn unwatch<'a>(&mut self, paths: impl Iterator<Item = &'a Path>) {
-        for path in paths {
-            self.overmounted_files.retain(|(watched, _)| watched != path);
-        }
     }
 
     /// Whether a launcher with this plan would show a hidden file, or an old listing of a folder.
@@ -127,8 +112,7 @@ impl HidingPlan {
         let is_replaced = |(path, planned): &(PathBuf, Option<FileVersion>)| {
             FileVersion::of(path).is_some_and(|now| Some(now.inode) != planned.map(|it| it.inode))
         };
-        self.overmounted_files.iter().any(|(path, planned)| FileVersion::of(path) != *planned)
-            || self.open_folders.iter().any(is_replaced)
+        self.open_folders.iter().any(is_replaced)
             || self
                 .rebuilt_folders
                 .iter()
@@ -141,16 +125,28 @@ impl HidingPlan {
 }
 
 impl FileVersion {
-    fn of(path: &Path) -> Option<Self> {
-        let found = fs::metadata(path).ok()?;
+    pub(crate) fn of(path: &Path) -> Option<Self> {
+        fs::metadata(path).ok().map(|found| Self::from_metadata(&found))
+    }
+
+    /// The version of a symlink itself. Of anything else only the inode counts, because its mount
+    /// shows all other changes.
+    pub(crate) fn of_mount(path: &Path) -> Option<Self> {
+        let found = fs::symlink_metadata(path).ok()?;
+        let version = Self::from_metadata(&found);
+        let changed = if found.is_symlink() { version.changed } else { SystemTime::UNIX_EPOCH };
+        Some(Self { changed, ..version })
+    }
+
+    fn from_metadata(found: &fs::Metadata) -> Self {
         let seconds = u64::try_from(found.ctime()).unwrap_or(0);
         let nanos = u32::try_from(found.ctime_nsec()).unwrap_or(0);
         let changed = SystemTime::UNIX_EPOCH + Duration::new(seconds, nanos);
-        Some(Self { inode: (found.dev(), found.ino()), changed })
+        Self { inode: (found.dev(), found.ino()), changed }
     }
 }
 
-fn versioned(path: &Path) -> (PathBuf, Option<FileVersion>) {
+pub(crate) fn versioned(path: &Path) -> (PathBuf, Option<FileVersion>) {
     (path.to_owned(), FileVersion::of(path))
 }
 

@@ -54,7 +54,6 @@ pub(crate) use bridge::name_servers;
 pub use cgroup_helper::undelegated_service;
 pub(crate) use identity::ACTION_HOST_IDS;
 pub use oom::oom_group_file;
-pub(crate) use template::{RESOLV_CONF, account_files, root_only_paths};
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -220,7 +219,7 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         let mut calls = UnixStream::from(calls);
         let body = wire::read_body(&mut calls).during(SetupStep::ReadSocket)?;
         let settings = match body.map(|body| wire::from_body::<Call>(&body)) {
-            Some(Ok(Call::Configure(settings))) => settings,
+            Some(Ok(Call::Configure(settings))) => *settings,
             _ => {
                 return Err(SetupError::new(
                     SetupStep::ConfigurationMissing,

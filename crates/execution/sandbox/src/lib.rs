@@ -10,7 +10,8 @@
 //! An action gets user, mount, pid, ipc, uts and network namespaces, and runs as uid and gid 1000
 //! whichever user runs the node (`launcher::identity` describes its host identity). It sees:
 //! - the exec root at [`Request::mount_point`], and [`Request::temporary`] at `/tmp`;
-//! - the host's [`SYSTEM_FOLDERS`], read-only, without [`Config::hidden`];
+//! - the host's [`SYSTEM_FOLDERS`], read-only, without [`Config::hidden`]. Of `/etc` and `/opt` it
+//!   sees only what `host_view` lists;
 //! - a new `/proc`, the CPU and memory topology in `/sys`, and its limits in `/sys/fs/cgroup`;
 //! - `/dev` with null, zero, full, random, urandom, tty, shm (bounded) and pts;
 //! - `/etc/passwd` and `/etc/group` with `root`, `build` (1000) and `nobody`.
@@ -20,8 +21,8 @@
 //!
 //! The rest of the host, including the node's cache, is not mounted. The action has `no_new_privs`,
 //! no capabilities, a system call filter (`launcher::seccomp`) and no core dumps. Loopback is up;
-//! the host's network is available on request, directly or through `bridge`, which `firewall` can
-//! restrict.
+//! the host's network is available on request, directly or through `bridge`, which `firewall`
+//! restricts.
 //!
 //! # Without namespaces ([`Mode::None`])
 //! An action gets its own session, the request's environment and `no_new_privs`, but can see the
@@ -41,6 +42,7 @@ mod control;
 mod descriptors;
 mod firewall;
 mod hidden;
+mod host_view;
 mod init_socket;
 pub mod launcher;
 mod linux_sandbox;
@@ -54,7 +56,7 @@ mod trial;
 mod validation;
 mod wire;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub use bbb_sandbox_api::*;
 pub use conceal::conceal_secrets;
@@ -64,6 +66,7 @@ pub use origin::{Origin, origin_of};
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 
 /// Host folders that actions see, read-only, where they exist. Those that are links stay links.
+/// Actions see only parts of `/etc` and `/opt`.
 pub const SYSTEM_FOLDERS: [&str; 9] =
     ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt"];
 
@@ -82,8 +85,8 @@ pub struct Config {
     /// root, use a file system with id-mapped mounts (all common ones except overlays and network
     /// file systems); otherwise actions have uid 0 on the host.
     pub folders: Vec<PathBuf>,
-    /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. One that
-    /// actions could not read is an error.
+    /// Host folders (or files) that actions see read-only, besides [`SYSTEM_FOLDERS`]. With `/etc`
+    /// or `/opt`, they see the rest of that folder. One that actions could not read is an error.
     pub extra_system_folders: Vec<PathBuf>,
     /// The subset of `extra_system_folders` that actions in images see too.
     pub image_folders: Vec<PathBuf>,
@@ -93,6 +96,9 @@ pub struct Config {
     /// stays hidden when it is replaced. `folders` are always hidden. Has no effect without
     /// namespaces.
     pub hidden: Vec<PathBuf>,
+    /// Recognizes a folder that is hidden wherever it is found: around a file of `hidden`, or near
+    /// the top of a folder that actions see.
+    pub is_secret_folder: fn(&Path) -> bool,
     /// Whether requests for the host's network are refused. [`Mode::Auto`] then requires
     /// namespaces.
     pub forbids_network: bool,
@@ -128,6 +134,7 @@ impl Config {
             image_folders: Vec::new(),
             cache_points: Vec::new(),
             hidden: Vec::new(),
+            is_secret_folder: |_| false,
             forbids_network: false,
             devices: Vec::new(),
             nested_namespaces: false,

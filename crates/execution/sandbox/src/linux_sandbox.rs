@@ -2,6 +2,7 @@
 //! to the launcher process. The worker calls it through [`Sandbox`].
 
 mod bridges;
+mod launchers;
 
 use std::fs;
 use std::net::IpAddr;
@@ -15,12 +16,11 @@ use bbb_dyn_async::dyn_async;
 use tokio::sync::{OnceCell, watch};
 
 use self::bridges::{bridge_failed, with_bridge_error};
+use self::launchers::{CurrentLauncher, start_launcher};
 use crate::bridge::Bridge;
-use crate::connection::LauncherConnection;
 use crate::firewall::Firewalls;
-use crate::hidden::{HiddenPaths, HidingPlan};
+use crate::hidden::HiddenPaths;
 use crate::init_socket::InitSocket;
-use crate::launcher;
 use crate::message::{Call, Features, LaunchKind, LaunchRequest, Settings};
 use crate::process::{self, Submitted};
 use crate::session::LinuxSession;
@@ -40,8 +40,8 @@ pub struct LinuxSandbox {
     settings: Settings,
     features: SandboxFeatures,
     namespace_error: Option<StartError>,
-    /// The outcome of the last bridge network trial. A success is final, so that a transient fault
-    /// cannot put an action on the host's network.
+    /// The outcome of the last bridge network trial. A success is final: a later failure is a fault
+    /// of the worker.
     bridge_trial: watch::Sender<Option<Result<(), String>>>,
     firewalls: Firewalls,
     /// Set once a bridge with a firewall has worked.
@@ -49,14 +49,6 @@ pub struct LinuxSandbox {
     /// The next request id. Ids are never reused, so a late report cannot match another request.
     next_id: AtomicU64,
     current: tokio::sync::Mutex<CurrentLauncher>,
-}
-
-/// The launcher that gets new requests. An earlier one exits when its last execution has dropped
-/// the connection.
-struct CurrentLauncher {
-    connection: Arc<LauncherConnection>,
-    /// The host paths that this launcher hides from actions.
-    plan: HidingPlan,
 }
 
 /// Starts the launcher and probes which features this machine supports.
@@ -135,6 +127,7 @@ impl LinuxSandbox {
                 .map(PathBuf::from)
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
+            copied_files: Vec::new(),
             required_folders: config.extra_system_folders.clone(),
             image_folders: config.image_folders.clone(),
             cache_points: config.cache_points.clone(),
@@ -327,16 +320,6 @@ impl LinuxSandbox {
         Ok(Submitted::new(connection, id, receiver))
     }
 
-    /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
-    async fn connection(&self) -> Result<Arc<LauncherConnection>, Error> {
-        let mut current = self.current.lock().await;
-        if current.connection.is_lost() || current.plan.is_outdated() {
-            *current =
-                start_launcher(&self.config, &self.settings, &current.plan.hidden_paths).await?;
-        }
-        Ok(Arc::clone(&current.connection))
-    }
-
     /// Why [`Mode::Auto`] has fallen back to [`Mode::None`], if it has.
     pub fn namespace_error(&self) -> Option<&StartError> {
         self.namespace_error.as_ref()
@@ -436,53 +419,4 @@ fn enforcement(features: &Features, namespaces: bool) -> Enforcement {
         processes: or(features.processes || namespaces, Enforced::Not),
         cpu: or(features.cpu, Enforced::Not),
     }
-}
-
-/// Starts a launcher that hides the paths in `config`, and also the files that the `previous`
-/// launcher hid.
-async fn start_launcher(
-    config: &Config,
-    settings: &Settings,
-    previous: &HiddenPaths,
-) -> Result<CurrentLauncher, StartError> {
-    let config = config.clone();
-    let mut settings = settings.clone();
-    let previous = previous.clone();
-    let start = move || {
-        let mut plan = HidingPlan::default();
-        if settings.namespaces {
-            let hidden = [config.hidden.as_slice(), &config.folders].concat();
-            check_disjoint(&settings.required_folders, &hidden)?;
-            plan = HidingPlan::new(&hidden, &settings.system_folders, &previous);
-            // Before the launcher starts, so that no replacement is missed.
-            plan.watch(launcher::account_files().chain(launcher::root_only_paths()));
-            // systemd replaces this file, and nothing can be mounted on the mount of a replaced
-            // file.
-            plan.watch(fs::canonicalize(launcher::RESOLV_CONF).as_deref().into_iter());
-            plan.watch_folders(&config.folders);
-        }
-        settings.hidden_paths = plan.hidden_paths.clone();
-        let connection = LauncherConnection::start(config.launcher.as_deref(), &settings)?;
-        // The launcher mounts over these paths only if actions have uid 0 on the host.
-        if connection.features().user != 0 {
-            plan.unwatch(launcher::root_only_paths());
-        }
-        Ok(CurrentLauncher { connection: Arc::new(connection), plan })
-    };
-    tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
-}
-
-/// Fails if a folder that must be shown is a hidden one, or lies in one.
-fn check_disjoint(shown: &[PathBuf], hidden: &[PathBuf]) -> Result<(), StartError> {
-    for folder in shown {
-        let Ok(real) = fs::canonicalize(folder) else { continue };
-        let contains_folder =
-            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
-        if let Some(hidden) = hidden.iter().find(contains_folder) {
-            let why = format!("the node hides {} from them", hidden.display());
-            let what = format!("show a folder to actions: {}", folder.display());
-            return Err(StartError::Show { what, source: std::io::Error::other(why) });
-        }
-    }
-    Ok(())
 }

@@ -29,7 +29,10 @@ pub(crate) struct Settings {
     /// Host folders that actions see, read-only.
     #[serde(with = "wire::paths")]
     pub(crate) system_folders: Vec<PathBuf>,
-    /// The subset of `system_folders` that must exist and be readable.
+    /// Host files of which actions see a copy.
+    #[serde(with = "wire::paths")]
+    pub(crate) copied_files: Vec<PathBuf>,
+    /// The folders that actions must be able to read.
     #[serde(with = "wire::paths")]
     pub(crate) required_folders: Vec<PathBuf>,
     /// The subset of `required_folders` that actions in images see too.
@@ -214,7 +217,7 @@ pub(crate) enum CommandEnd {
 /// A message from the node to the launcher.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
-    Configure(Settings),
+    Configure(Box<Settings>),
     Run(Box<LaunchRequest>),
     /// Kills the action with this id, if it is running.
     Cancel(u64),

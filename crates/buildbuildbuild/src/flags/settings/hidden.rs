@@ -1,7 +1,7 @@
 //! Lists the paths that the sandbox hides from actions: the node's stores, its settings, and files
 //! with keys or cloud credentials.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bbb_bucket::BucketLocation;
 
@@ -61,6 +61,13 @@ pub(super) fn named_by(flags: &Flags) -> Vec<PathBuf> {
         _ => None,
     };
     files.into_iter().flatten().map(PathBuf::from).chain(client_key).collect()
+}
+
+/// Whether `init` has written into `folder`. Other programs have a `cluster.env` too, and an
+/// operator may have moved any one of the other files away.
+pub(super) fn is_folder_of_init(folder: &Path) -> bool {
+    let has = |name| folder.join(name).exists();
+    has("cluster.env") && ["this-machine.env", "admin.env", "ca.key"].into_iter().any(has)
 }
 
 /// The flags and variables whose values are credentials.

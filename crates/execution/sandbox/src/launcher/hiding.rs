@@ -18,7 +18,7 @@ use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
-use super::mount_paths::{inside, mount_tmpfs, set_attributes};
+use super::mount_paths::{inside, mount_tmpfs, set_attributes_recursively};
 use crate::hidden::HiddenPaths;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 
@@ -93,8 +93,7 @@ fn rebuild_without(folder: &Path, hidden: &[&OsStr]) -> io::Result<()> {
     make_read_only(folder)
 }
 
-/// Makes the entry `name` of `original` appear at `target`. A new mount is read-only like the one
-/// that it comes from.
+/// Makes the entry `name` of `original` appear at `target`.
 fn bind_entry(original: &OwnedFd, name: &OsStr, target: &Path) -> io::Result<()> {
     let found = rustix::fs::statat(original, name, AtFlags::SYMLINK_NOFOLLOW)?;
     match FileType::from_raw_mode(found.st_mode) {
@@ -124,7 +123,7 @@ fn is_copy_of(name: &OsStr, file: &OsStr) -> bool {
 }
 
 fn make_read_only(folder: &Path) -> io::Result<()> {
-    set_attributes(folder, libc::MOUNT_ATTR_RDONLY)
+    set_attributes_recursively(folder, libc::MOUNT_ATTR_RDONLY)
         .map_err(|error| io::Error::from_raw_os_error(error.code()))
 }
 

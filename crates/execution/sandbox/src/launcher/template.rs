@@ -32,18 +32,8 @@ pub(crate) const FOLDERS: &str = "/.folders";
 /// Candidate mount points for building the new root. The chosen one's content is hidden meanwhile.
 const BUILD_MOUNT_POINTS: [&str; 6] = ["/tmp", "/mnt", "/media", "/srv", "/run", "/home"];
 
-/// Hidden if actions have uid 0 on the host and could read them.
-const ROOT_ONLY_PATHS: [&str; 6] = [
-    "/etc/shadow",
-    "/etc/shadow-",
-    "/etc/gshadow",
-    "/etc/gshadow-",
-    "/etc/ssh",
-    "/etc/ssl/private",
-];
-
 /// The DNS resolver configuration.
-pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
+pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Replace the host's files, so that an action has the same user name on every node.
 const ACCOUNT_FILES: [(&str, &str); 2] = [
@@ -53,16 +43,6 @@ const ACCOUNT_FILES: [(&str, &str); 2] = [
     ),
     ("/etc/group", "root:x:0:\nbuild:x:1000:\nnogroup:x:65534:\n"),
 ];
-
-/// The host's files that are always mounted over.
-pub(crate) fn account_files<'a>() -> impl Iterator<Item = &'a Path> {
-    ACCOUNT_FILES.iter().map(|(path, _)| Path::new(*path))
-}
-
-/// The host's files and folders that are mounted over if actions have uid 0 on the host.
-pub(crate) fn root_only_paths<'a>() -> impl Iterator<Item = &'a Path> {
-    ROOT_ONLY_PATHS.iter().map(|path| Path::new(*path))
-}
 
 /// The shared root file system, whose mount namespace each action copies.
 pub(crate) struct RootTemplate {
@@ -115,11 +95,11 @@ impl RootTemplate {
             *base,
             "tmpfs",
             MountFlags::NOSUID | MountFlags::NODEV,
-            c"mode=0755,size=4m",
+            c"mode=0755,size=256m",
         )
         .during(SetupStep::MountRoot)?;
         let base = Path::new(base);
-        populate_root(base, &sources, &settings.hidden_paths, identity.is_host_root)?;
+        populate_root(base, &sources, &settings.hidden_paths)?;
         if settings.containers {
             containers::mount_host_sysfs(base)?;
         }
@@ -193,6 +173,7 @@ impl RootTemplate {
 /// Mount sources, opened in advance because the new root may hide their paths.
 struct MountSources {
     system: Vec<(PathBuf, SystemEntry)>,
+    copied: Vec<(PathBuf, fs::File)>,
     folders: Vec<OpenFolder>,
     devices: Vec<PathBuf>,
 }
@@ -213,12 +194,7 @@ enum SystemEntry {
 impl MountSources {
     fn open(settings: &Settings, folders: Vec<Folder>) -> Result<Self, SetupError> {
         let mut system = Vec::new();
-        // resolv.conf often links outside the system folders. Actions with network need its target
-        // for DNS.
-        let resolver = fs::canonicalize(RESOLV_CONF)
-            .ok()
-            .filter(|path| !settings.system_folders.iter().any(|folder| path.starts_with(folder)));
-        for path in settings.system_folders.iter().chain(&resolver) {
+        for path in &settings.system_folders {
             let Ok(found) = fs::symlink_metadata(path) else { continue };
             let source = if found.is_symlink() {
                 SystemEntry::Link(fs::read_link(path).during(SetupStep::SystemFolder)?)
@@ -229,12 +205,15 @@ impl MountSources {
             };
             system.push((path.clone(), source));
         }
+        // A file that actions could not read is left out.
+        let open = |path: &PathBuf| Some((path.clone(), fs::File::open(path).ok()?));
+        let copied = settings.copied_files.iter().filter_map(open).collect();
         let open = |folder: Folder| match folder {
             Folder::Path(path) => open_path(&path, SetupStep::OpenFolder).map(OpenFolder::Plain),
             Folder::Mapped(tree) => Ok(OpenFolder::Mapped(tree)),
         };
         let folders = folders.into_iter().map(open).collect::<Result<_, _>>()?;
-        Ok(MountSources { system, folders, devices: settings.devices.clone() })
+        Ok(MountSources { system, copied, folders, devices: settings.devices.clone() })
     }
 }
 
@@ -243,32 +222,47 @@ fn populate_root(
     base: &Path,
     sources: &MountSources,
     hidden: &HiddenPaths,
-    is_host_root: bool,
 ) -> Result<(), SetupError> {
-    for folder in ["dev", "proc", CGROUP_ROOT, "tmp", "build", "var", "run", FOLDERS] {
+    for folder in ["dev", "etc", "proc", CGROUP_ROOT, "tmp", "build", "var", "run", FOLDERS] {
         make_folder(&inside(base, Path::new(folder)))?;
+    }
+    for (path, source) in &sources.copied {
+        copy_file(source, &inside(base, path))
+            .during(SetupStep::SystemFolder)
+            .map_err(|error| error.about(path.display()))?;
+    }
+    for (path, content) in ACCOUNT_FILES {
+        fs::write(inside(base, Path::new(path)), content).during(SetupStep::SystemFolder)?;
     }
     for (path, source) in &sources.system {
         mount_system(&inside(base, path), source).map_err(|error| error.about(path.display()))?;
     }
+    // It exists already, unless nothing of it is shown.
+    let _ = fs::create_dir(base.join("opt"));
     hiding::mount(base, hidden)?;
     // Absolute links are fine: they are followed in the finished root.
     let _ = symlink("/tmp", base.join("var/tmp"));
     devices::populate(&base.join("dev"))?;
     devices::mount_optional(base, &sources.devices)?;
-    mount_accounts(base)?;
     // The kernel lets an init mount its own `/proc` only while the mount namespace has one.
     let proc = base.join("proc");
     rustix::mount::mount_bind_recursive("/proc", &proc).during(SetupStep::MountProc)?;
-    if is_host_root {
-        cover_secrets(base)?;
-    }
     for (index, folder) in sources.folders.iter().enumerate() {
         let target = inside(base, Path::new(FOLDERS)).join(index.to_string());
         make_folder(&target)?;
         mount_folder(folder, &target)?;
     }
     Ok(())
+}
+
+/// Keeps the mode and the time, which tools compare with those of their caches.
+fn copy_file(mut source: &fs::File, target: &Path) -> io::Result<()> {
+    target.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let original = source.metadata()?;
+    let mut copy = fs::File::create(target)?;
+    io::copy(&mut source, &mut copy)?;
+    copy.set_modified(original.modified()?)?;
+    copy.set_permissions(original.permissions())
 }
 
 fn mount_system(target: &Path, source: &SystemEntry) -> Result<(), SetupError> {
@@ -308,44 +302,6 @@ fn mount_folder(folder: &OpenFolder, target: &Path) -> Result<(), SetupError> {
     };
     mounted.during(SetupStep::BindFolder)?;
     set_attributes_recursively(target, libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV)
-}
-
-fn mount_accounts(base: &Path) -> Result<(), SetupError> {
-    for (path, content) in ACCOUNT_FILES {
-        let target = inside(base, Path::new(path));
-        if fs::symlink_metadata(&target).is_ok_and(|found| found.is_file()) {
-            mount_content(content, base, &target)?;
-        }
-    }
-    Ok(())
-}
-
-/// Puts a read-only file with `content` over the file at `target`.
-fn mount_content(content: &str, base: &Path, target: &Path) -> Result<(), SetupError> {
-    let source = base.join("run/content");
-    fs::write(&source, content).during(SetupStep::SystemFolder)?;
-    rustix::mount::mount_bind(&source, target).during(SetupStep::SystemFolder)?;
-    set_attributes(target, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
-    // The mount keeps the inode alive.
-    fs::remove_file(&source).during(SetupStep::SystemFolder)
-}
-
-fn cover_secrets(base: &Path) -> Result<(), SetupError> {
-    for secret in ROOT_ONLY_PATHS {
-        let path = inside(base, Path::new(secret));
-        match fs::metadata(&path) {
-            Ok(found) if found.is_dir() => {
-                // The new root's `run` serves as a cover: it holds nothing that actions may not
-                // see.
-                rustix::mount::mount_bind(base.join("run"), &path)
-                    .during(SetupStep::SystemFolder)?;
-                set_attributes(&path, libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
-            }
-            Ok(_) => mount_content("", base, &path)?,
-            Err(_) => {}
-        }
-    }
-    Ok(())
 }
 
 fn make_folder(path: &Path) -> Result<(), SetupError> {

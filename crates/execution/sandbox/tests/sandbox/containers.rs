@@ -38,7 +38,7 @@ async fn root_has_other_ids_and_a_network_that_no_later_command_gets() {
 async fn root_gets_nothing_of_the_host() {
     bbb_testing::needs!(Root, Sandbox);
     let attempts = [
-        "umount /etc/passwd",
+        "umount -l /usr",
         "mount -o remount,bind,rw /usr",
         "mount -o remount,bind,dev,suid /tmp",
         "find /.folders -mindepth 2 | grep .",

@@ -13,6 +13,7 @@ mod control;
 mod devices;
 mod ending;
 mod hidden;
+mod host_view;
 mod images;
 mod isolation;
 mod limits;

@@ -19,7 +19,7 @@ async fn namespaces_need_the_operators_consent() {
 async fn a_nested_namespace_cannot_undo_the_sandboxs_mounts() {
     bbb_testing::needs!(Sandbox);
     let rig = Rig::configured(|config| config.nested_namespaces = true).await;
-    let attempts = "umount /etc/passwd && echo unmounted; \
+    let attempts = "umount -l /usr && echo unmounted; \
                     mount -o remount,bind,rw /usr && echo writable; ls /.folders/0; echo tried";
     assert_eq!(rig.script(&format!("{NESTED} '{attempts}'")).await.stdout, "tried\n");
 }

@@ -1,0 +1,98 @@
+//! Starts the launcher with the host's files as they are now, and replaces it when they change.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::LinuxSandbox;
+use crate::connection::LauncherConnection;
+use crate::hidden::{HiddenPaths, HidingPlan};
+use crate::host_view::HostView;
+use crate::message::Settings;
+use crate::{Config, Error, StartError};
+
+/// The launcher that gets new requests. An earlier one exits when its last execution has dropped
+/// the connection.
+pub(super) struct CurrentLauncher {
+    pub(super) connection: Arc<LauncherConnection>,
+    /// The host paths that this launcher hides from actions.
+    plan: HidingPlan,
+    /// The host paths that it shows. `None` without namespaces.
+    view: Option<HostView>,
+}
+
+impl LinuxSandbox {
+    /// The launcher, started again if it was lost or its mounts no longer fit the host's files.
+    pub(super) async fn connection(&self) -> Result<Arc<LauncherConnection>, Error> {
+        let mut current = self.current.lock().await;
+        if current.connection.is_lost()
+            || current.plan.is_outdated()
+            || self.has_host_changed(&mut current.view).await
+        {
+            *current =
+                start_launcher(&self.config, &self.settings, &current.plan.hidden_paths).await?;
+        }
+        Ok(Arc::clone(&current.connection))
+    }
+
+    /// Whether actions should see other paths than those of `view`.
+    async fn has_host_changed(&self, view: &mut Option<HostView>) -> bool {
+        let Some(view) = view.as_mut().filter(|view| view.may_be_outdated()) else { return false };
+        let config = self.config.clone();
+        let folders = self.settings.system_folders.clone();
+        match tokio::task::spawn_blocking(move || HostView::list(&folders, &config)).await {
+            Ok(now) if now.shows_same(view) => {
+                *view = now;
+                false
+            }
+            _ => true,
+        }
+    }
+}
+
+/// Starts a launcher that hides the paths in `config`, and also the files that the `previous`
+/// launcher hid.
+pub(super) async fn start_launcher(
+    config: &Config,
+    settings: &Settings,
+    previous: &HiddenPaths,
+) -> Result<CurrentLauncher, StartError> {
+    let config = config.clone();
+    let mut settings = settings.clone();
+    let previous = previous.clone();
+    let start = move || {
+        let mut plan = HidingPlan::default();
+        let view = settings.namespaces.then(|| HostView::list(&settings.system_folders, &config));
+        if let Some(view) = &view {
+            let hidden = [config.hidden.as_slice(), &config.folders].concat();
+            check_disjoint(&config, &hidden)?;
+            let hidden = [hidden.as_slice(), &view.secret_folders].concat();
+            // A part of `/etc` may lie elsewhere, behind a symlink.
+            let shown = [settings.system_folders.as_slice(), &view.mounted].concat();
+            plan = HidingPlan::new(&hidden, &shown, &previous);
+            plan.watch_folders(&config.folders);
+            settings.system_folders.clone_from(&view.mounted);
+            settings.copied_files.clone_from(&view.copied);
+        }
+        settings.hidden_paths = plan.hidden_paths.clone();
+        let connection = LauncherConnection::start(config.launcher.as_deref(), &settings)?;
+        Ok(CurrentLauncher { connection: Arc::new(connection), plan, view })
+    };
+    tokio::task::spawn_blocking(start).await.unwrap_or(Err(StartError::Ended))
+}
+
+/// Fails if a folder that must be shown is a hidden one, or lies in one.
+fn check_disjoint(config: &Config, hidden: &[PathBuf]) -> Result<(), StartError> {
+    for folder in &config.extra_system_folders {
+        let Ok(real) = fs::canonicalize(folder) else { continue };
+        let contains_folder =
+            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
+        let secret_folder = Some(folder).filter(|it| (config.is_secret_folder)(it));
+        if let Some(hidden) = hidden.iter().find(contains_folder).or(secret_folder) {
+            let why = format!("the node hides {} from them", hidden.display());
+            let what = format!("show a folder to actions: {}", folder.display());
+            return Err(StartError::Show { what, source: std::io::Error::other(why) });
+        }
+    }
+    Ok(())
+}
