@@ -15,8 +15,8 @@ from urllib.parse import unquote
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
 
-# Pages that a released program, package or alert rule names. Add those of each release; never remove one.
-RELEASED_PAGES = ["bucket.md", "install.md", "runbook.md", "security.md"]
+# Pages that the last release names in a program, a package or an alert rule.
+RELEASED_PAGES = ["runbook.md"]
 RELEASED_ALERTS = """
     ActionErrors BucketErrors BucketFailing BucketSlow ClusterDown DamagedEntries DiskFailing DiskFull EventsDropped FileDescriptors
     LongDrain LongQueue MembersDisagree NodeDown NoPeers QueueWithoutWorkers Retries RowsDropped RpcErrors WriteBackStuck

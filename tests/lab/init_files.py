@@ -9,12 +9,6 @@ def admin_variables(folder: Path) -> dict[str, str]:
     return dict(word.split("=", 1) for word in shlex.split((folder / "admin.env").read_text()) if word != "export")
 
 
-def prepare_rollback(folder: Path) -> None:
-    """Removes from the policy the permission that the last release refuses."""
-    policy = folder / "policy.toml"
-    policy.write_text(policy.read_text().replace('"internet", ', ""))
-
-
 def build_flags(bazelrc: str) -> list[str]:
     """The flags of the lines for `build` that belong to no config."""
     return shlex.split("\n".join(re.findall("(?m)^build (.*)", bazelrc)), comments=True)

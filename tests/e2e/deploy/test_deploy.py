@@ -239,7 +239,7 @@ def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -
     developer, builds = invite(operator, work / "bob")
     old_calls, new_calls = Calls(developer, str(old), "old"), Calls(developer)
     refused = operator.run(f"buildbuildbuild deploy --binary={os.environ['BBB_REFUSED_BINARY']}", 1)
-    assert "would accept some revoked tokens again" in refused
+    assert "is older than the last release" in refused
     versions = [call(binary, "--version").split()[1] for binary in (old, BINARY)]
 
     def runs(version: str) -> bool:
@@ -251,7 +251,7 @@ def test_upgrade_and_rollback(work: Path, machines: Machines, operator: Shell) -
         new_calls.run()
         operator.run(printed(f"{PAGE}#upgrade-or-roll-back").replace("OLD_BINARY", str(old)))
         assert runs(versions[0])
-        assert "the node is too old for run" in developer.run("cd app; buildbuildbuild run -- true", 125)
+        new_calls.run()
         operator.run("buildbuildbuild deploy")
         assert runs(versions[1])
         builds.wait_for_next()

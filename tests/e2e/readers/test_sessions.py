@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 
 import pytest
 
-from lab.init_files import prepare_rollback
 from lab.loopback import HOST
 from lab.settings import BINARY, CLIENTS
 from lab.tasks import wait_for
@@ -95,26 +94,16 @@ def test_the_invitation_of_the_page_holds_the_ca(work: Path) -> None:
 def test_cookies_and_links_of_the_last_release(work: Path) -> None:
     with running_site(work / "faulty/mixed") as site:
         new, old = site.nodes
-        prepare_rollback(site.folder / "init")
         old.binary = Path(os.environ["BBB_OLD_BINARY"])
         site.restart(old)
         workspace = Workspace(work / "mixed-workspace", site)
         build = workspace.build("test", "//:tells", code=3)
-        old_link, new_link = site.share(build, old), site.share(build, new)
-        assert statuses(site, old_link, {}) == [200, 200] and statuses(site, new_link, {}) == [200, 401]
-        sessions = [site.sign_in(value, node) for value in (site.secret, site.token("admin/a")) for node in site.nodes]
-        for session in sessions:
-            assert statuses(site, "/tokens", session) == [200, 200]
-            site.sign_out(session, new)
-            assert statuses(site, "/tokens", session) == [401, 200]
-        site.restart(old)
-        assert "unreadable" not in old.log()
-
-        old.binary = BINARY
-        site.restart(old)
-        # Bazel's server crashes if it repeats an unchanged command with the same id.
         workspace.bazel.close()
-        workspace.build("test", "//:tells", code=3, build=build)
-        workspace.bazel.close()
-        assert all(statuses(site, "/tokens", session) == [401, 401] for session in sessions)
-        assert statuses(site, old_link, {}) == [410, 410] and statuses(site, new_link, {}) == [200, 200]
+        for node in site.nodes:
+            assert statuses(site, site.share(build, node), {}) == [200, 200]
+        for maker, ender in (new, old), (old, new):
+            for value in site.secret, site.token("admin/a"):
+                session = site.sign_in(value, maker)
+                assert statuses(site, "/tokens", session) == [200, 200]
+                site.sign_out(session, ender)
+                wait_for("both nodes refuse the cookie", lambda: statuses(site, "/tokens", session) == [401, 401])  # noqa: B023

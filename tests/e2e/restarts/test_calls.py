@@ -5,10 +5,11 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
+from lab.processes import run
 from lab.runners import OWN_FAILURE, Checkout
 from lab.settings import BINARY
 
-from .test_upgrade import OLD_BINARY
+from .test_upgrade import OLD_BINARY, REFUSED_BINARY
 
 pytestmark = pytest.mark.upgrade
 BINARIES = {"old": OLD_BINARY, "new": BINARY}
@@ -16,9 +17,7 @@ BINARIES = {"old": OLD_BINARY, "new": BINARY}
 
 @pytest.mark.parametrize("worker", BINARIES)
 @pytest.mark.parametrize("leader", BINARIES)
-async def test_an_old_client_works_through_each_node_and_a_new_one_needs_new_nodes(
-    cluster: Cluster, work: Path, leader: str, worker: str
-) -> None:
+async def test_each_client_works_through_each_node(cluster: Cluster, work: Path, leader: str, worker: str) -> None:
     fronts = {}
     for age in sorted(BINARIES, key=lambda age: age != leader):
         cluster.binary = BINARIES[age]
@@ -28,6 +27,18 @@ async def test_an_old_client_works_through_each_node_and_a_new_one_needs_new_nod
     for front, node in fronts.items():
         for client, binary in BINARIES.items():
             checkout = Checkout(work / f"{client}-through-{front}", node.url, binary=binary)
-            works = client == "old" or front == worker == "new"
-            ended = await checkout.shell("cat file", code=0 if works else OWN_FAILURE)
-            assert ended.stdout == ("1\n" if works else "")
+            assert (await checkout.shell("cat file")).stdout == "1\n"
+
+
+async def test_a_job_keeps_its_runner_through_nodes_of_both_releases(cluster: Cluster, work: Path) -> None:
+    new = await cluster.add_node(1)
+    cluster.binary = OLD_BINARY
+    old = await cluster.add_node(0)
+    checkout = Checkout(work / "checkout", old.url)
+    await checkout.shell("touch left")
+    await run(BINARY, "run", f"--server={new.url}", "--", "test", "-e", "left", cwd=checkout.folder, env=checkout.environment)
+
+
+async def test_an_older_client_is_refused(cluster: Cluster, work: Path) -> None:
+    checkout = Checkout(work / "checkout", (await cluster.add_node(1)).url, binary=REFUSED_BINARY)
+    assert "this client is too old for run" in (await checkout.shell("true", code=OWN_FAILURE)).stderr

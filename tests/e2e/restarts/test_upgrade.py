@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from lab.balancer import balancer
-from lab.buckets import Folder
 from lab.cluster import Cluster, agree
 from lab.ledger import Ledger
 from lab.node import ExternalWorker, Node
@@ -30,8 +29,7 @@ POLICY = f"""
 tokens = {{worker = "{hashlib.sha256(TOKEN.encode()).hexdigest()}"}}
 rule = [{{token = "worker", rights = "work"}}, {{anyone = true, rights = ["execute", "upload", "pages", "metrics"]}}]
 """
-FORMAT_1, FORMAT_2 = (f"buildbuildbuild bucket {number}\n" for number in (1, 2))
-REFUSAL = "runs 0.5.0.* stop all nodes and workers, and start the new version on the same disks and bucket"
+REFUSAL = "runs 0.6.0.* stop all nodes and workers, and start the new version on the same disks and bucket"
 
 
 async def pass_an_action(node: Node, worker: ExternalWorker) -> None:
@@ -132,25 +130,9 @@ async def test_an_older_node_is_refused_and_its_disk_and_bucket_open_whole(clust
     await assert_opens_whole(cluster, ledger)
 
 
-@pytest.mark.parametrize("write_back", [False])
-async def test_format_1_is_upgraded_once_its_nodes_have_stopped(cluster: Cluster, folder_bucket: Folder, ledger: Ledger) -> None:
-    version = folder_bucket.path / "v1/meta/version"
-    version.parent.mkdir(parents=True)
-    version.write_text(FORMAT_1)
-    cluster.binary = REFUSED_BINARY
-    old = await cluster.add_nodes(2, 2)
-    await ledger.write(old[0], 1, 40)
-    cluster.binary = BINARY
-    assert "2 nodes of an earlier release still use format 1; stop them first" in (await cluster.new_node(2).refusal()).output
-    assert version.read_text() == FORMAT_1
-    await ledger.verify(await cluster.replace_all(2))
-    assert version.read_text() == FORMAT_2
-    await assert_opens_whole(cluster, ledger)
-
-
 async def test_an_older_worker_is_refused(cluster: Cluster, work: Path) -> None:
     (work / "policy.toml").write_text(POLICY)
     node = await cluster.add_node(0, f"--policy={work}/policy.toml")
     flags = [f"--server={node.url}", f"--cache_dir={work}/worker", "--worker_slots=1", "--sandbox=namespaces"]
     refused = await run(REFUSED_BINARY, "worker", *flags, code=1, env={"BBB_TOKEN": TOKEN, "HOME": str(work)})
-    assert "the cluster takes only workers of 0.6.0 or later; upgrade this one" in refused.output
+    assert "the cluster takes only workers of 0.7.0 or later; upgrade this one" in refused.output

@@ -197,7 +197,7 @@ async def test_what_git_lacks_fails_the_call_and_private_objects_stay_here(origi
 async def test_the_folder_of_init_is_never_sent(checkout: Checkout, node: Node, work: Path, state: str) -> None:
     add_programs(work, BINARY)
     init = f"{BINARY} init --dir=ops/keys --listen=127.0.0.1 --bucket={work}/other --tls_names=localhost"
-    # As release 0.6.0 has made it.
+    # Otherwise git would ignore the folder.
     await checkout.here(f"mkdir ops; {init} && rm ops/keys/.gitignore")
     secrets = {path: checkout.git("hash-object", path) for path in ("ops/keys/admin.env", "ops/keys/ca.key", "ops/keys/cluster.env")}
     key = (checkout.folder / "ops/keys/ca.key").read_text().splitlines()[1]

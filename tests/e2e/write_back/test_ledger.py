@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import agree
-from lab.init_files import prepare_rollback
 from lab.settings import BINARY, IS_LONG
 
 from .site import Site
@@ -73,9 +72,8 @@ async def test_nothing_is_lost_missed_or_outdated(site: Site, members: int) -> N
 
 
 @pytest.mark.upgrade
-async def test_nor_during_a_rolling_upgrade(site: Site, work: Path) -> None:
+async def test_nor_during_a_rolling_upgrade(site: Site) -> None:
     """Nine members use a relay, which is the first by name. So each release relays for the other."""
-    prepare_rollback(work / "init")
     site.cluster.binary = Path(os.environ["BBB_OLD_BINARY"])
     first, *_, last = await site.add(9)
     async with site.writing():

@@ -39,9 +39,8 @@ pub struct RestoreRequest<P> {
     pub key: String,
     /// Prefixes of other keys, which are tried in this order.
     pub fallbacks: Vec<String>,
-    /// The paths to restore. Empty for all that were saved under the key. A node refuses a request
-    /// without this field, because its client would not restore the files' times.
-    pub paths: Option<P>,
+    /// The paths to restore. Empty for all that were saved under the key.
+    pub paths: P,
     /// Set by a worker that looks for a save of `run`, which counts as neither a hit nor a miss.
     #[serde(default)]
     pub is_of_worker: bool,

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bbb_access::{Caller, Credential, Error, Gate, Identities, Identity, Rights, WorkRule};
-use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, TAKES_SECRETS, names::WORKER, run::RUNNERS};
+use bbb_platform::{ADMITTED_BY, DEDICATED, EXTERNAL, TAKES_SECRETS, names::WORKER};
 use bbb_scheduler::{MAX_SLOTS, Platform, Task, WorkerOffer};
 use bbb_telemetry::Client;
 use bbb_work_wire::release;
@@ -149,14 +149,9 @@ impl AuthenticatedWorker {
     }
 }
 
-/// Refuses a worker whose release is too old.
-pub(crate) fn check_release(version: &str, offer: &WorkerOffer) -> Result<(), Status> {
-    // 0.6.0 names no version. Unlike its predecessors, it offers runners wherever it has the
-    // sandbox. Its `doctor` attaches without slots and without a process id.
-    let has_sandbox = offer.is_isolated || offer.sandbox_flags.contains("--sandbox=namespaces");
-    let is_unlike_oldest =
-        offer.process_id.is_none() || has_sandbox && !offer.platform.contains(RUNNERS);
-    if release::is_too_old(version) || version.is_empty() && offer.slots > 0 && is_unlike_oldest {
+/// Refuses a worker whose release is too old. Those before 0.7.0 name no version.
+pub(crate) fn check_release(version: &str) -> Result<(), Status> {
+    if version.is_empty() || release::is_too_old(version) {
         return Err(Status::failed_precondition(release::worker_refusal()));
     }
     Ok(())
@@ -185,19 +180,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_worker_without_a_version_must_look_like_one_of_the_oldest_release() {
-        let plain = WorkerOffer { process_id: Some(1), ..WorkerOffer::of("w", 1) };
-        let sandboxed = WorkerOffer { is_isolated: true, ..plain.clone() };
-        let with_runners =
-            WorkerOffer { platform: Platform::default().with([RUNNERS]), ..sandboxed.clone() };
-        let doctor = WorkerOffer { slots: 0, process_id: None, ..sandboxed.clone() };
-        for offer in [&plain, &with_runners, &doctor] {
-            assert!(check_release("", offer).is_ok(), "{offer:?}");
-        }
-        for offer in [&sandboxed, &WorkerOffer::of("w", 1)] {
-            assert!(check_release("", offer).is_err(), "{offer:?}");
-            assert!(check_release(env!("CARGO_PKG_VERSION"), offer).is_ok(), "{offer:?}");
-        }
-        assert!(check_release("0.5.0", &with_runners).is_err());
+    fn a_worker_must_name_a_recent_version() {
+        let versions = ["", "0.6.0", env!("CARGO_PKG_VERSION")];
+        assert_eq!(versions.map(|version| check_release(version).is_ok()), [false, false, true]);
     }
 }

@@ -96,7 +96,7 @@ impl Session {
             return Err(Status::invalid_argument("the worker reports more tasks than the limit"));
         }
         let requested = required("offer", hello.offer).map_err(malformed)?;
-        check_release(&hello.version, &requested)?;
+        check_release(&hello.version)?;
         let mut offer = worker.offer(requested)?;
         // `WRONG_DEFAULT_IMAGE` keeps away the actions that need the default image. A command that
         // has started already has its image, so it is checked without that mark.

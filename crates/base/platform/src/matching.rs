@@ -25,8 +25,7 @@ const NO_NETWORK: &str = "is forbidden on workers that have --platform=network=o
 const NO_ENTRYPOINT: &str = "needs a worker that can run images";
 const NO_CONTAINERS: &str = "needs a worker with --sandbox_containers";
 const NO_SECRETS: &str = "stands for env-secrets or the command run, for which an external worker needs secrets = true in its rule of the policy";
-const NO_RUNNERS: &str =
-    "stands for the command run, which needs a worker of release 0.7.0 or later with the sandbox";
+const NO_RUNNERS: &str = "stands for the command run, which needs a worker with the sandbox";
 const NO_DEVICE: &str = "needs a worker with --sandbox_device";
 const NO_SCHEME: &str =
     "must begin with docker://, unless a worker offers the same value with --platform";
@@ -122,7 +121,6 @@ pub fn requirement<'a>(
         .chain((!options.secret_names.is_empty()).then_some(TAKES_SECRETS))
         // The token of a call is a secret too.
         .chain(options.call.iter().flat_map(|_| [CALL, TAKES_SECRETS]))
-        .chain(options.call.iter().filter(|call| !call.job.is_empty()).map(|_| JOBS))
         .chain((options.network == Some(true)).then_some(network::REQUIRED))
 }
 

@@ -38,7 +38,7 @@ pub const CALL: (&str, &str) = ("bbb-call", "on");
 /// A worker that can keep runners offers this pair.
 pub const RUNNERS: (&str, &str) = ("bbb-runners", "on");
 
-/// A call with a [`JOB`] requires this pair, which a worker offers if it keeps jobs apart.
+/// A worker with [`RUNNERS`] offers this pair too. Only nodes of 0.7.0 require it of a worker.
 pub const JOBS: (&str, &str) = ("bbb-jobs", "on");
 
 /// Where a command sees the input root of its call, which is also its home folder.

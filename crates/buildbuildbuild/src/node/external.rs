@@ -100,7 +100,6 @@ impl LeasedImages {
             reference: pull.reference.clone(),
             architecture: pull.architecture.clone(),
             needs_layers,
-            knows_absent: true,
         };
         let why = match self.worker.image(question).await {
             Answer::Image(image) => match bbb_node_rpc::read_image(Some(image)) {

@@ -153,12 +153,7 @@ fn deploy_names_what_is_wrong_with_a_folder_before_it_calls_a_machine() {
     let settings = fs::read_to_string(folder.path().join("cluster.env")).unwrap();
     fs::write(folder.path().join("cluster.env"), format!("BBB_ZONE=a # b\n{settings}")).unwrap();
     assert!(deploy(&["a"]).contains("line 1: the comment would be a part of the value"));
-    fs::write(folder.path().join("other-machines.env"), "BBB_WORKER_SLOT=1\n").unwrap();
-    assert!(deploy(&["a"]).contains("differ; put your settings into the first"));
-    fs::remove_file(folder.path().join("cluster.env")).unwrap();
-    assert!(deploy(&["a"]).contains("is a folder for install.sh; rename other-machines.env"));
-    fs::rename(folder.path().join("other-machines.env"), folder.path().join("cluster.env"))
-        .unwrap();
+    fs::write(folder.path().join("cluster.env"), "BBB_WORKER_SLOT=1\n").unwrap();
     assert!(deploy(&["a"]).contains("line 1: unknown flag"));
 }
 

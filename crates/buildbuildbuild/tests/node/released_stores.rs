@@ -59,6 +59,10 @@ async fn bucket_format_1_opens_whole_after_an_upgrade_and_a_rebuilt_index() {
     let old_member = bucket.join("v1/meta/nodes/crashed");
     fs::create_dir_all(old_member.parent().unwrap()).unwrap();
     fs::write(&old_member, [0; 32]).unwrap();
+    let mut upgrade = std::process::Command::new(BINARY[0]);
+    upgrade.args(["bucket", "upgrade", &format!("--bucket={}", bucket.display())]);
+    let refusal = upgrade.env("HOME", folder.path()).output().unwrap().stderr;
+    assert!(String::from_utf8_lossy(&refusal).contains("still use format 1; stop them first"));
     run(&["upgrade", "--force"], "are in the index");
     fs::remove_file(old_member).unwrap();
     run(&["upgrade"], "has format 2 already");

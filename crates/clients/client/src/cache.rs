@@ -308,7 +308,6 @@ async fn look_up(
     paths: &SavedPaths,
     fallbacks: &[String],
 ) -> anyhow::Result<Vec<Saved>> {
-    let paths = Some(paths);
     let (key, fallbacks) = (key.to_owned(), fallbacks.to_vec());
     find_saves(client, &RestoreRequest { key, fallbacks, paths, is_of_worker: false }).await
 }

@@ -42,7 +42,6 @@ impl From<MemberProperties> for proto::Properties {
             zone: properties.zone,
             is_preemptible: properties.is_preemptible,
             public_addresses: properties.public_addresses.iter().map(ToString::to_string).collect(),
-            knows_distinct_times: true,
             alerts: Some(Arc::unwrap_or_clone(properties.alerts).into()),
             load: Some(proto::Load {
                 running: load.running,

@@ -1,7 +1,7 @@
 //! Encodes the grant of a call in its submission.
 //!
-//! Nodes and workers of 0.6.0 expect the owner and the token among the secrets, and the runner's
-//! key as the only input. No other code knows that.
+//! The owner and the token travel among the secrets, and the runner's key as the only input. No
+//! other code knows that.
 
 use std::{fmt, mem};
 
@@ -62,7 +62,7 @@ mod tests {
             job_key,
             checkout: checkout.into(),
             token: "hidden token".into(),
-            has_internet: job_key != 0,
+            has_internet: true,
         };
         let key = ActionKey::new(Default::default(), Digest::of(Function::Sha256, b"a"));
         Submission {
@@ -81,16 +81,14 @@ mod tests {
     }
 
     #[test]
-    fn a_call_without_a_job_has_the_encoding_of_0_6_0() {
-        let call = call(0, "");
-        let released = proto::Submission { call: None, ..(&call).into() };
-        let secrets = released.secrets.iter().map(|it| (it.name.as_str(), it.value.as_str()));
+    fn a_grant_has_the_encoding_that_the_last_release_reads() {
+        let message = proto::Submission::from(&call(8, ""));
+        let secrets = message.secrets.iter().map(|it| (it.name.as_str(), it.value.as_str()));
         assert!(secrets.eq([
             ("OWN", "value"),
             ("bbb:runner", "abc"),
             ("bbb:token", "hidden token")
         ]));
-        assert_eq!(released.inputs, [proto::InputPart { key: 7, bytes: 0 }]);
-        assert_eq!(read(released), Ok(call));
+        assert_eq!(message.inputs, [proto::InputPart { key: 7, bytes: 0 }]);
     }
 }

@@ -121,7 +121,7 @@ impl Read<proto::Submission> for Submission {
             key: key(&message.instance_name, message.action.as_ref(), message.restrictions)?,
             kind,
             mergeable: message.mergeable,
-            requirement: platform(message.requirement.into_iter().chain(message.exclusive_devices)),
+            requirement: platform(message.requirement),
             trust_epoch: message.trust_epoch,
             has_distinct_times: message.has_distinct_times,
             timeout: Duration::from_millis(message.timeout_ms),
@@ -199,10 +199,7 @@ impl Read<proto::OperationState> for Arc<OperationState> {
                     Some(read(executing.attempt_id)?)
                 },
             },
-            Wire::Completed(proto::Completed { at_us, is_not_started: true, .. }) => {
-                Stage::Completed { at: time(at_us)?, end: End::Failed(Failure::NotStarted) }
-            }
-            Wire::Completed(proto::Completed { at_us, end, .. }) => {
+            Wire::Completed(proto::Completed { at_us, end }) => {
                 Stage::Completed { at: time(at_us)?, end: required("end", end)? }
             }
         };
@@ -233,6 +230,7 @@ impl Read<proto::completed::End> for End {
             Wire::Unsatisfiable(what) => Failure::Unsatisfiable(what.into()),
             Wire::Attempts(history) => Failure::Attempts(AttemptHistory(history.attempts)),
             Wire::Cancelled(why) => Failure::Cancelled(why.into()),
+            Wire::IsNotStarted(_) => Failure::NotStarted,
             Wire::StarvedMs(waited) => Failure::Starved(Duration::from_millis(waited)),
         };
         Ok(Self::Failed(failure))
@@ -256,14 +254,12 @@ impl Read<proto::NodeSaying> for ToScheduler {
 impl Read<proto::SchedulerSaying> for FromScheduler {
     fn read(message: proto::SchedulerSaying) -> Result<Self, Malformed> {
         use proto::scheduler_saying::Saying;
-        if message.has_resigned {
-            return Ok(Self::Resigned);
-        }
-        let id = read(message.id)?;
+        let id = read(message.id);
         Ok(match message.saying.ok_or(Malformed("saying"))? {
-            Saying::State(state) => Self::State(id, read(state)?),
-            Saying::Unknown(proto::Unknown {}) => Self::Unknown(id),
-            Saying::Refused(why) => Self::Refused(id, why),
+            Saying::State(state) => Self::State(id?, read(state)?),
+            Saying::Unknown(proto::Unknown {}) => Self::Unknown(id?),
+            Saying::Refused(why) => Self::Refused(id?, why),
+            Saying::HasResigned(_) => Self::Resigned,
         })
     }
 }
@@ -326,15 +322,13 @@ impl Read<proto::Report> for FromWorker {
     fn read(message: proto::Report) -> Result<Self, Malformed> {
         use proto::report::Report;
         let lease = Lease(message.lease);
-        if let Some(last_received) = message.refuses_calls_after {
-            return Ok(Self::RefusesCalls(Lease(last_received)));
-        }
         Ok(match message.report.ok_or(Malformed("report"))? {
             Report::Progress(progress) => Self::Progress(lease, read(progress)?),
             Report::Activity(text) => Self::Activity(lease, text.into()),
             Report::AwaitsImage(is_waiting) => Self::AwaitsImage(lease, is_waiting),
             Report::Findings(findings) => Self::Findings(findings.into()),
             Report::Runners(runners) => Self::Runners(runners.into()),
+            Report::RefusesCallsAfter(last_received) => Self::RefusesCalls(Lease(last_received)),
             Report::Slots(slots) => Self::Slots(slots),
             Report::Measurement(measurement) => Self::Ran(lease, measurement.into()),
             Report::Staged(proto::Staged { needed_bytes, fetched_bytes }) => {

@@ -2,7 +2,7 @@
 
 use semver::Version;
 
-const OLDEST: Version = Version::new(0, 6, 0);
+const OLDEST: Version = Version::new(0, 7, 0);
 
 /// Whether `version`, such as `1.2.3+0123abcd`, names a release that cannot work with this one.
 pub fn is_too_old(version: &str) -> bool {
@@ -34,10 +34,10 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_their_numbers() {
-        for version in ["0.1.0", "0.5.0", "0.5.0+9b3c6e58", "0.5.12"] {
+        for version in ["0.1.0", "0.6.0", "0.6.0+044be66f", "0.6.12"] {
             assert!(is_too_old(version), "{version}");
         }
-        for version in ["0.6.0", "0.6.0+044be66f", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
+        for version in ["0.7.0", "0.7.0+b8699646", "0.10.0", "1.0.0", env!("CARGO_PKG_VERSION")] {
             assert!(!is_too_old(version), "{version}");
         }
         assert!(is_older("0.9.0+f", "0.10.0+a") && !is_older("0.7.0+a", "0.7.0+f"));

@@ -312,8 +312,8 @@ fn rejects_malformed_messages() {
 #[test]
 fn a_later_report_in_a_message_replaces_the_progress_before_it() {
     let encoded = |report| prost::Message::encode_to_vec(&FromWorker::write(report).unwrap());
-    let activity = FromWorker::Activity(Lease(5), "pulling".into());
-    let both = [FromWorker::Progress(Lease(5), Progress::Fetching), activity.clone()].map(encoded);
+    let refusal = FromWorker::RefusesCalls(Lease(5));
+    let both = [FromWorker::Progress(Lease(0), Progress::Fetching), refusal.clone()].map(encoded);
     let message: proto::Report = prost::Message::decode(&*both.concat()).unwrap();
-    assert_eq!(FromWorker::read(message).unwrap(), activity);
+    assert_eq!(FromWorker::read(message).unwrap(), refusal);
 }

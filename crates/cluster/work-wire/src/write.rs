@@ -114,7 +114,6 @@ impl From<&Submission> for proto::Submission {
             restrictions: restrictions(&submission.key.restrictions),
             mergeable: submission.mergeable,
             requirement: properties(&submission.requirement),
-            exclusive_devices: Vec::new(),
             trust_epoch: submission.trust_epoch,
             has_distinct_times: submission.has_distinct_times,
             timeout_ms: ms(submission.timeout),
@@ -186,9 +185,7 @@ impl From<&OperationState> for proto::OperationState {
                 })
             }
             Stage::Completed { at, end } => {
-                let is_not_started = *end == End::Failed(Failure::NotStarted);
-                let end = Some(end.into());
-                Wire::Completed(proto::Completed { at_us: time_us(*at), end, is_not_started })
+                Wire::Completed(proto::Completed { at_us: time_us(*at), end: Some(end.into()) })
             }
         };
         Self {
@@ -218,7 +215,7 @@ impl From<&End> for proto::completed::End {
             }
             End::Failed(Failure::Cancelled(why)) => Self::Cancelled(why.to_string()),
             End::Failed(Failure::Starved(waited)) => Self::StarvedMs(ms(*waited)),
-            End::Failed(failure @ Failure::NotStarted) => Self::Cancelled(failure.to_string()),
+            End::Failed(Failure::NotStarted) => Self::IsNotStarted(true),
         }
     }
 }
@@ -252,15 +249,14 @@ impl Write<proto::NodeSaying> for ToScheduler {
 impl Write<proto::SchedulerSaying> for FromScheduler {
     fn write(self) -> Option<proto::SchedulerSaying> {
         use proto::scheduler_saying::Saying;
-        let has_resigned = self == Self::Resigned;
         let (operation, saying) = match self {
-            Self::Resigned => (OperationId(0), Saying::Unknown(proto::Unknown {})),
+            Self::Resigned => (OperationId(0), Saying::HasResigned(true)),
             Self::Alive => return None,
             Self::State(operation, state) => (operation, Saying::State((&*state).into())),
             Self::Unknown(operation) => (operation, Saying::Unknown(proto::Unknown {})),
             Self::Refused(operation, why) => (operation, Saying::Refused(why)),
         };
-        Some(proto::SchedulerSaying { id: id(operation), saying: Some(saying), has_resigned })
+        Some(proto::SchedulerSaying { id: id(operation), saying: Some(saying) })
     }
 }
 
@@ -292,7 +288,6 @@ impl From<WorkerOffer> for proto::Offer {
             is_isolated: offer.is_isolated,
             is_preemptible: offer.is_preemptible,
             can_warm: offer.can_warm,
-            can_probe: true,
             gives_network: offer.gives_network,
             process_id: offer.process_id,
         }
@@ -323,7 +318,6 @@ impl From<Outcome> for proto::Outcome {
 impl Write<proto::Report> for FromWorker {
     fn write(self) -> Option<proto::Report> {
         use proto::report::Report;
-        let mut refuses_calls_after = None;
         let (lease, report) = match self {
             Self::Alive => return None,
             Self::Activity(lease, text) => (lease.0, Report::Activity(text.to_string())),
@@ -331,8 +325,7 @@ impl Write<proto::Report> for FromWorker {
             Self::Findings(findings) => (NO_LEASE, Report::Findings(findings.into())),
             Self::Runners(runners) => (NO_LEASE, Report::Runners(runners.into())),
             Self::RefusesCalls(last_received) => {
-                refuses_calls_after = Some(last_received.0);
-                (NO_LEASE, Report::Progress(proto::Progress::Fetching.into()))
+                (NO_LEASE, Report::RefusesCallsAfter(last_received.0))
             }
             Self::Slots(slots) => (NO_LEASE, Report::Slots(slots)),
             Self::Ran(lease, measurement) => (lease.0, Report::Measurement(measurement.into())),
@@ -352,7 +345,7 @@ impl Write<proto::Report> for FromWorker {
                 (NO_LEASE, Report::Draining(proto::Draining { cannot_store: true }))
             }
         };
-        Some(proto::Report { lease, report: Some(report), refuses_calls_after })
+        Some(proto::Report { lease, report: Some(report) })
     }
 }
 

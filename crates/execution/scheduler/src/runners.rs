@@ -35,13 +35,13 @@ pub enum SubmissionKind {
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct CallGrant {
     /// A hash, in hexadecimal digits, of the identity, its rights and restrictions, the instance,
-    /// the repository, the image and the trust epoch. For a call without a job, it also covers the
-    /// secrets. Calls with different owners never share a runner.
+    /// the repository, the image and the trust epoch. Calls with different owners never share a
+    /// runner.
     pub owner: String,
     /// A short hash of the owner and the secrets. It is equal for the calls of different jobs that
     /// may take over each other's runner.
     pub runner_key: u64,
-    /// A short hash of the owner and the job; 0 for a call without a job.
+    /// A short hash of the owner and the job; 0 for a spare.
     pub job_key: u64,
     /// The value of [`CHECKOUT_HEADER`](bbb_platform::run::CHECKOUT_HEADER); empty if the caller
     /// sent none. It is never logged, stored or shown.

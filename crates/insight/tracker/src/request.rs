@@ -42,8 +42,8 @@ impl ActionRequest {
         self
     }
 
-    /// The same request as a call of `run`, which is private. A call without an id of its own, as
-    /// from release 0.6.0, gets `new_id`, because calls never share a build.
+    /// The same request as a call of `run`, which is private. A call without an id of its own
+    /// gets `new_id`, because calls never share a build.
     #[must_use]
     pub fn for_call(mut self, new_id: impl FnOnce() -> String) -> Self {
         let id = &mut self.metadata.invocation;

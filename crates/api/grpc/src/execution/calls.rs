@@ -43,6 +43,9 @@ impl Execution {
                 "an action with {REPOSITORY} needs do_not_cache, and gets neither Docker nor devices"
             )));
         }
+        if call.job.is_empty() {
+            return Err(status::failed_precondition("this client is too old for run; upgrade it"));
+        }
         let checkout = checkout(headers)?;
         let lifetime = submission.timeout.saturating_add(TOKEN_MARGIN);
         let token = (self.gate.authenticator())
@@ -78,7 +81,6 @@ fn runner_keys(
 ) -> CallGrant {
     let Restrictions { scope, shares, no_network, may_run_containers } =
         &submission.key.restrictions;
-    let has_job = !call.job.is_empty();
     let platform = submission.requirement.iter().filter(|(name, _)| [ARCH, POOL].contains(name));
     let caller = Fields::default()
         .with([identity, submission.key.instance.as_str(), &call.repository])
@@ -87,18 +89,19 @@ fn runner_keys(
         .with(image)
         .with(platform.flat_map(|(name, value)| [name, value]))
         .with([submission.demand.memory_bytes.to_be_bytes()])
-        .with([[*shares, *no_network, *may_run_containers, has_job].map(u8::from)])
+        // With the last flag, a job has the same keys through a node of the last release.
+        .with([[*shares, *no_network, *may_run_containers, true].map(u8::from)])
         .with([submission.trust_epoch.to_be_bytes()]);
     // A daemon or a file can keep a secret, so a runner passes to another job only if that has the
     // same secrets. The steps of one job keep their runner, whichever secrets each has.
     let mut secrets = Vec::from_iter(submission.secrets.expose());
     secrets.sort();
     let with_secrets = caller.clone().with(secrets.into_iter().flat_map(|it| [&it.0, &it.1]));
-    let owner = if has_job { &caller } else { &with_secrets }.digest().hex().as_str().to_owned();
+    let owner = caller.digest().hex().as_str().to_owned();
     let job = Fields::default().with([&owner, &call.job]);
     CallGrant {
         runner_key: with_secrets.short_hash(),
-        job_key: if has_job { job.short_hash().max(1) } else { 0 },
+        job_key: job.short_hash().max(1),
         owner,
         has_internet: rights.allows_any(Rights::INTERNET),
         ..CallGrant::default()
@@ -161,13 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn the_secrets_of_a_call_without_a_job_are_part_of_its_owner() {
-        let call = keys("", &[("A", "bc")]);
-        assert_ne!(call.owner, keys("", &[("Ab", "c")]).owner);
-        assert_ne!(keys("", &[]).runner_key, keys("1", &[]).runner_key);
-        assert_eq!(call.job_key, 0);
-        // A worker of 0.6.0 reports the start of the owner as its runner's key.
-        assert!(call.owner.starts_with(&format!("{:016x}", call.runner_key)));
+    fn the_end_of_a_name_does_not_pass_for_the_start_of_its_secret() {
+        assert_ne!(keys("1", &[("A", "bc")]).runner_key, keys("1", &[("Ab", "c")]).runner_key);
     }
 
     #[test]

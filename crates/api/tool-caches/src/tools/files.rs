@@ -164,7 +164,6 @@ async fn remaining_paths(
 /// Returns `null` for a miss, so that the command can tell one from a node without this route.
 async fn restore(context: &mut RequestContext<'_>) -> Result<Response> {
     let RestoreRequest { key, fallbacks, paths, is_of_worker } = context.json().await?;
-    let paths = paths.ok_or_else(|| Error::Invalid("this client is too old; upgrade it".into()))?;
     if fallbacks.len() > MAX_PREFIXES || !fallbacks.iter().all(|it| it.ends_with(SEPARATORS)) {
         return Err(Error::Invalid(format!(
             "give at most {MAX_PREFIXES} fallbacks, each of which ends in one of {SEPARATORS:?}"

@@ -46,8 +46,7 @@ impl Binary {
     ) -> anyhow::Result<()> {
         anyhow::ensure!(
             !release::is_too_old(version),
-            "{version} is older than the last release: it would accept some revoked tokens again, \
-             and the other nodes would refuse it"
+            "{version} is older than the last release, so the other nodes would refuse it"
         );
         if let Some(old) = replaced.filter(|old| !self.is_named && release::is_older(version, old))
         {

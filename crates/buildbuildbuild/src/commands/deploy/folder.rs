@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     commands::init::{
-        ADMIN_FILE, FILE_FLAGS, SETTINGS, THIS_MACHINE, Variable,
+        ADMIN_FILE, FILE_FLAGS, SETTINGS, Variable,
         certificates::{self, CA, CERTIFICATE, Renewal},
         derived::{MARK, METRICS_TOKEN, Site, UNIT},
         hide_from_git, names_a_file, replace_private,
@@ -280,28 +280,13 @@ pub(super) fn admin_value(dir: &Path, name: &str) -> Option<String> {
     last?.value.map(str::to_owned)
 }
 
-/// Refuses a folder in which edits to another file of settings would be ignored.
 fn settings_file(dir: &Path) -> anyhow::Result<PathBuf> {
-    let [settings, other] = [SETTINGS, "other-machines.env"].map(|name| dir.join(name));
-    if !settings.exists() && (other.exists() || dir.join(THIS_MACHINE).exists()) {
-        anyhow::bail!(
-            "{} is a folder for install.sh; rename other-machines.env (for a single node, \
-             {THIS_MACHINE}) to {SETTINGS}, delete install.sh and an unedited {UNIT}, and name \
-             all machines with their slots to deploy",
-            dir.display()
-        );
-    }
+    let settings = dir.join(SETTINGS);
     anyhow::ensure!(
         settings.exists(),
         "{} has no {SETTINGS}; name the folder of init with --dir, run init for a new cluster, or \
          rebuild a lost folder with --recover=HOST",
         dir.display()
-    );
-    anyhow::ensure!(
-        !other.exists() || fs::read(&settings)? == fs::read(&other)?,
-        "{} and {} differ; put your settings into the first, and delete the second",
-        settings.display(),
-        other.display()
     );
     Ok(settings)
 }

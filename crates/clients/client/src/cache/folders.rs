@@ -83,7 +83,7 @@ impl FolderCache {
     pub async fn find(&self, key: &str) -> anyhow::Result<Option<SavedFolder>> {
         let (key, all) = (key.to_owned(), SavedPaths::from_iter([]));
         let request =
-            RestoreRequest { key, fallbacks: Vec::new(), paths: Some(&all), is_of_worker: true };
+            RestoreRequest { key, fallbacks: Vec::new(), paths: &all, is_of_worker: true };
         Ok(find_saves(&self.0, &request).await?.pop().and_then(SavedFolder::of))
     }
 

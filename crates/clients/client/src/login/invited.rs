@@ -48,9 +48,7 @@ pub(super) async fn accept(
     let mut connection = server.connect_anonymously(RetryPolicy::DEFAULT)?;
     connection.headers = bearer(&token)?;
     let rights = connection.get_text(whoami::PATH).await?;
-    let permissions = connection.get_text("/access/client").await;
-    let permissions = permissions.context("invitations need nodes of 0.6.0 or later")?;
-    let permissions = serde_json::from_str(&permissions)?;
+    let permissions = serde_json::from_str(&connection.get_text("/access/client").await?)?;
     let earlier = StoredCredentials::read_own(&address.host).ok().flatten();
     let bazelrc = bazelrc.or_else(|| earlier?.invited?.bazelrc);
     let file = file.map(Ok).or_else(|| bazelrc.as_deref().map(UserFile::for_login)).transpose()?;

@@ -16,7 +16,6 @@ use std::{
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
 use bbb_digest::{Digest, Function};
-use bbb_platform::run::JOB;
 use bbb_reapi::{
     REQUEST_METADATA_HEADER, ToProto as _,
     proto::{
@@ -394,10 +393,6 @@ impl Printer {
             }
             Code::Unavailable if result.is_none() => Ok(Ended::NotStarted(status.message)),
             Code::DeadlineExceeded => Ok(Ended::TimedOut),
-            // An earlier release takes the properties of a call for labels of workers.
-            _ if status.message.contains(&format!("it has no {JOB} ")) => {
-                anyhow::bail!("the node is too old for run, which needs release 0.7.0 or later")
-            }
             _ => anyhow::bail!("{}", Printable(&status.message)),
         }
     }

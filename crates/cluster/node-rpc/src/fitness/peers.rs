@@ -1,5 +1,5 @@
 //! Both sides of the gRPC service `bbb.peer.v1.Condition`: whether a peer can work, and whether it
-//! has read a revocation. A release without the service confirms neither.
+//! has read a revocation.
 
 use std::{
     future::ready,

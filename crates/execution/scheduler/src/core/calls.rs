@@ -9,8 +9,6 @@
 //! A call that is published as queued has not started. Accepting nodes rely on that after a
 //! failover.
 
-use std::cmp::Reverse;
-
 use bbb_sync::OrBug as _;
 
 use super::{
@@ -153,13 +151,11 @@ impl Core {
     fn worker_for_call(&self, seq: OperationSeq) -> Option<WorkerId> {
         let grant = self.grant_of(seq).or_bug()?;
         let rank = |(id, worker): &(WorkerId, &Worker)| {
-            // Without a job, the runner that was used last has the files of the previous call.
-            let warmth = (worker.free_runner_called_ms(grant.runner_key))
-                .map(|called_ms| if grant.job_key == 0 { called_ms } else { 0 });
+            let is_cold = !worker.has_free_runner(grant.runner_key);
             let busy = worker.calls.len() as u64 * FULL_LOAD / u64::from(worker.offer.max_calls());
             let held = worker.runners.iter().filter(|it| it.is_held && !it.is_busy).count();
             let needs_reserve = !worker.takes_call(/* may_use_reserve */ false);
-            (needs_reserve, Reverse(warmth), busy, held, worker.load(*id))
+            (needs_reserve, is_cold, busy, held, worker.load(*id))
         };
         self.workers_with_place(seq).min_by_key(rank).map(|(id, _)| id)
     }
@@ -186,16 +182,15 @@ impl Core {
 }
 
 impl Worker {
-    /// If an idle runner with this key is left for a further call: when the latest was called.
+    /// Whether an idle runner with this key is left for a further call.
     ///
     /// Reports lag behind the leases, so a call without a busy runner counts against the idle ones.
     /// Otherwise a burst of calls would all come for the same runner.
-    fn free_runner_called_ms(&self, key: u64) -> Option<u64> {
+    fn has_free_runner(&self, key: u64) -> bool {
         let runners = self.runners.iter().filter(|runner| runner.key == key);
         let busy = runners.clone().filter(|runner| runner.is_busy).count();
         let free = runners.filter(|runner| !runner.is_busy && !runner.is_held);
         let calls = self.calls.values().filter(|call| call.runner_key == key).count();
-        let is_left = free.clone().count() > calls.saturating_sub(busy);
-        free.map(|runner| runner.called_ms).max().filter(|_| is_left)
+        free.count() > calls.saturating_sub(busy)
     }
 }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use bbb_platform::run::JOBS;
+use bbb_platform::run::RUNNERS;
 use bbb_sync::OrBug as _;
 
 use super::{
@@ -157,7 +157,7 @@ impl Core {
     pub(super) fn expect_jobs_after_failover(&mut self, now: Now, worker: &Worker) {
         if now.since_start < RESUBMIT_GRACE
             && worker.started_ms.is_some_and(|started_ms| started_ms < -OLDER_BY_MS)
-            && worker.offer.platform.contains(JOBS)
+            && worker.offer.platform.contains(RUNNERS)
         {
             self.jobs.all_expected_until = RESUBMIT_GRACE;
             self.update_jobs_timer();

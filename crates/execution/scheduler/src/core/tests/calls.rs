@@ -1,6 +1,6 @@
 //! The calls of the subcommand `run`.
 
-use bbb_platform::run::{CALL, JOBS, RUNNERS};
+use bbb_platform::run::{CALL, RUNNERS};
 use proptest::{collection::vec, prelude::*};
 
 use super::super::{
@@ -21,7 +21,7 @@ fn only((name, value): (&str, &str)) -> Platform {
 }
 
 fn offer(world: &World, slots: u32) -> WorkerOffer {
-    WorkerOffer { platform: only(RUNNERS).with([JOBS]), ..world.worker(slots) }
+    WorkerOffer { platform: only(RUNNERS), ..world.worker(slots) }
 }
 
 fn join_with_runners(world: &mut World, slots: u32) -> WorkerId {
