@@ -1,9 +1,14 @@
 //! The lines for a person's `.bazelrc` that `init` and `login` write
-//! (docs/adr/0126-a-build-outlives-its-cache.md).
+//! (docs/adr/0126-a-build-outlives-its-cache.md, docs/adr/0153-our-lines-name-every-server.md).
+
+use std::collections::BTreeSet;
 
 use bbb_textfile::BazelrcLine;
 
-use crate::bazelrc::BazelOptions;
+use crate::{
+    bazelrc::{BazelOptions, DOWNLOADER, PROXY_FLAGS, line_start},
+    setup::starlark::quoted,
+};
 
 /// The last flag is in an invocation policy, because only there Bazel 7 ignores an unknown flag.
 const OPTIONAL_CACHE: &str = r#"
@@ -45,20 +50,14 @@ pub struct BazelLines {
 impl BazelLines {
     /// The lines, without the tuning that the user's `own_lines` have chosen.
     pub fn text(&self, own_lines: &[BazelrcLine]) -> String {
-        let server = &self.server;
         // Bazel's default of five retries does not outlast a short fault of the bucket. But with
         // only a cache, each action would wait for them before it runs locally.
-        let (executor, retries, fallback) =
-            if self.executes { (&**server, 15, "") } else { ("", 2, OPTIONAL_CACHE) };
-        let mut options = vec![
-            // Both are set, or Bazel would combine one with another service that an earlier line
-            // names, and the executor would lack the inputs.
-            format!("--remote_executor={executor}"),
-            format!("--remote_cache={server}"),
-            format!("--jobs={}", self.jobs),
-            "--incompatible_strict_action_env".to_owned(),
-        ];
+        let (retries, fallback) = if self.executes { (15, "") } else { (2, OPTIONAL_CACHE) };
         let own = BazelOptions::with(own_lines, None);
+        let servers = self.servers(&own).into_iter();
+        let mut options = Vec::from_iter(servers.map(|(flag, value)| format!("--{flag}={value}")));
+        options.push(format!("--jobs={}", self.jobs));
+        options.push("--incompatible_strict_action_env".to_owned());
         if !own.is_set("remote_retries") {
             options.push(format!("--remote_retries={retries}"));
         }
@@ -78,9 +77,53 @@ impl BazelLines {
         format!("build {}\n{fallback}{NO_CLUSTER}", options.join("\nbuild "))
     }
 
+    /// Lines that replace the other servers of the `workspace`'s configs, and of commands such as
+    /// `test`. Bazel applies those after [`Self::text`], and would send its headers there.
+    pub fn overrides(&self, workspace: &[BazelrcLine]) -> String {
+        let mut lines = BTreeSet::new();
+        for line in workspace {
+            let command = match (&*line.command, &line.config) {
+                // These commands do not read the lines for `build`, so they have no header.
+                ("query" | "mod" | "sync", _) | ("always" | "common" | "build", None) => continue,
+                ("always" | "common", _) => "build",
+                (command, _) => command,
+            };
+            let start = quoted(&line_start(command, line.config.as_deref()));
+            let own = BazelOptions::of_line(line);
+            for (flag, value) in self.servers(&own) {
+                if own.last(flag).is_some() && !own.names(flag, value) {
+                    lines.insert(format!("{start} --{flag}={value}\n"));
+                }
+            }
+        }
+        if lines.is_empty() {
+            return String::new();
+        }
+        let lines = String::from_iter(lines);
+        format!("\n# Otherwise the workspace's other servers would get the credential.\n{lines}")
+    }
+
+    /// Each flag that says where Bazel connects to, with its value. If one kept the value of an
+    /// earlier line, that service would get the credential, and the cluster would lack its blobs.
+    fn servers(&self, own: &BazelOptions) -> Vec<(&'static str, &str)> {
+        let server_if = |is_used| if is_used { &*self.server } else { "" };
+        let mut flags = vec![
+            ("remote_executor", server_if(self.executes)),
+            ("remote_cache", &self.server),
+            ("bes_backend", server_if(self.sends_events)),
+            // Nodes refuse internal origins by default, so only the user turns this on.
+            (DOWNLOADER, server_if(own.names(DOWNLOADER, &self.server))),
+        ];
+        // A proxy cannot read TLS, and an empty value keeps Bazel from using any HTTP cache.
+        if self.server.starts_with("grpc://") {
+            flags.extend(PROXY_FLAGS.map(|flag| (flag, "")));
+        }
+        flags
+    }
+
     fn events(&self, own: &BazelOptions) -> Vec<String> {
-        let mut options = vec![format!("--bes_backend={}", self.server)];
-        options.extend(self.web_ui.iter().map(|url| format!("--bes_results_url={url}/i/")));
+        let results = self.web_ui.iter().map(|url| format!("--bes_results_url={url}/i/"));
+        let mut options = Vec::from_iter(results);
         // With only a cache, no build fails with its events, and the next command would wait for
         // them.
         if self.executes {
@@ -90,5 +133,62 @@ impl BazelLines {
             options.push(EVENTS_IN_BACKGROUND.to_owned());
         }
         options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bbb_textfile::bazelrc_lines;
+
+    use super::*;
+    use crate::bazelrc::SERVER_FLAGS;
+
+    const SERVER: &str = "grpc://ours:1";
+
+    /// The servers and proxies of `bazel test` with each config, if our lines follow `own`.
+    fn destinations(own: &str, has_all_permissions: bool) -> BTreeSet<(&'static str, String)> {
+        let lines = BazelLines {
+            server: SERVER.into(),
+            web_ui: None,
+            executes: has_all_permissions,
+            uploads: false,
+            sends_events: has_all_permissions,
+            is_ci_job: false,
+            jobs: 1,
+            connection: Vec::new(),
+        };
+        let parsed = bazelrc_lines(own);
+        let all = format!("{own}\n{}{}", lines.text(&parsed), lines.overrides(&parsed));
+        let mut found = BTreeSet::new();
+        for options in BazelOptions::of_each_config(&bazelrc_lines(&all)) {
+            for flag in SERVER_FLAGS.into_iter().chain(PROXY_FLAGS) {
+                found.extend(options.last(flag).map(|value| (flag, value.to_owned())));
+            }
+        }
+        found
+    }
+
+    #[test]
+    fn no_other_server_remains() {
+        let synonyms = ["remote_downloader", "remote_http_cache", "remote_cache_proxy"];
+        for flag in SERVER_FLAGS.into_iter().chain(PROXY_FLAGS).chain(synonyms) {
+            for start in ["common", "build", "test", "common:ci", "build:ci", "test:ci"] {
+                for has_all_permissions in [false, true] {
+                    let own = format!("{start} --{flag}=grpc://old");
+                    let found = destinations(&own, has_all_permissions);
+                    assert_eq!(found, destinations("", has_all_permissions), "{own}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_cluster_downloads_only_if_the_user_has_chosen_that() {
+        let downloader = (DOWNLOADER, SERVER.to_owned());
+        assert!(!destinations("", true).contains(&downloader));
+        for start in ["common", "build:ci"] {
+            let own = format!("{start} --{DOWNLOADER}={SERVER}");
+            assert!(destinations(&own, true).contains(&downloader), "{own}");
+        }
     }
 }

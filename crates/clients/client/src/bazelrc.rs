@@ -10,13 +10,37 @@ use std::{
 
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
+use crate::address::Address;
+
 /// Bounds the work on files that import each other.
 const MAX_FILES: usize = 32;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_CONFIGS: usize = 1024;
 const MAX_APPLIED_CONFIGS: usize = 128;
 
-/// The lines of a file and of its imports, in order.
+/// Bazel asks this server for downloads, and then reads them from `--remote_cache`.
+pub(crate) const DOWNLOADER: &str = "experimental_remote_downloader";
+
+/// The flags that name a server to which Bazel sends credentials.
+pub(crate) const SERVER_FLAGS: [&str; 4] =
+    ["remote_executor", "remote_cache", "bes_backend", DOWNLOADER];
+
+/// The flags that name a socket through which Bazel connects to those servers.
+pub(crate) const PROXY_FLAGS: [&str; 2] = ["remote_proxy", "bes_proxy"];
+
+/// A service that fetches outputs for Bazel. It gets no credentials.
+pub(crate) const OUTPUT_SERVICE: &str = "experimental_remote_output_service";
+
+/// Other names of those flags, each with the name that Bazel 7 to 9 take without a warning.
+const SYNONYMS: [(&str, &str); 4] = [
+    ("remote_http_cache", "remote_cache"),
+    ("remote_cache_proxy", "remote_proxy"),
+    ("remote_downloader", DOWNLOADER),
+    ("remote_output_service", OUTPUT_SERVICE),
+];
+
+/// The lines of a file and of its imports, in order. The version of Bazel is unknown, so an import
+/// for some versions counts for all.
 ///
 /// # Errors
 /// A message for the user, if the file or a required import cannot be read.
@@ -51,7 +75,9 @@ pub(crate) fn read_chosen(
     let mut lines = Vec::new();
     let mut files = 1;
     while let Some((is_in_workspace, line)) = pending.pop() {
-        let ("import" | "try-import", [name]) = (&*line.command, &*line.words) else {
+        let (("import" | "try-import", [name]) | ("try-import-if-bazel-version", [_, name])) =
+            (&*line.command, &*line.words)
+        else {
             lines.push((is_in_workspace, line));
             continue;
         };
@@ -193,10 +219,21 @@ impl BazelOptions {
         )
     }
 
+    /// Whether the option `name` has the address of `server`.
+    pub(crate) fn names(&self, name: &str, server: &str) -> bool {
+        let [own, server] = [self.last(name), Some(server)].map(|it| Address::of_bazel_flag(it?));
+        own.zip(server).is_some_and(|(own, server)| own.is_same(&server))
+    }
+
     /// Whether a boolean option is set to true.
     pub fn is_on(&self, name: &str) -> bool {
         self.last(name).is_some_and(|value| ["true", "yes", "1"].contains(&value))
     }
+}
+
+/// The first word of a line, such as `build` or `test:ci`.
+pub(crate) fn line_start(command: &str, config: Option<&str>) -> String {
+    config.map_or(command.to_owned(), |config| format!("{command}:{config}"))
 }
 
 /// The names and values of the options among the words of a line.
@@ -207,20 +244,39 @@ pub(crate) fn options_in(words: &[String]) -> Vec<(&str, &str)> {
         let Some(option) = word.strip_prefix("--").or((word == "-j").then_some("jobs")) else {
             continue;
         };
-        options.push(match (option.split_once('='), option.strip_prefix("no")) {
+        let (name, value) = match (option.split_once('='), option.strip_prefix("no")) {
             (Some(pair), _) => pair,
             (None, Some(name)) => (name, "false"),
             (None, None) => {
                 (option, words.next_if(|next| !next.starts_with('-')).map_or("true", |it| it))
             }
-        });
+        };
+        let synonym = SYNONYMS.iter().find(|(other, _)| *other == name);
+        options.push((synonym.map_or(name, |(_, usual)| usual), value));
     }
     options
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn an_import_for_some_versions_counts_as_try_import(
+            condition in r"(<=?|>=?|==|!=|~)[0-9]\.[0-9]\.[0-9]",
+            name in "[a-z]{1,8}",
+        ) {
+            let folder = tempfile::tempdir().unwrap();
+            let import = format!("try-import-if-bazel-version {condition} %workspace%");
+            let path = folder.path().join(".bazelrc");
+            std::fs::write(&path, format!("{import}/{name}\n{import}/absent.rc")).unwrap();
+            std::fs::write(folder.path().join(name), "build --jobs=2").unwrap();
+            prop_assert_eq!(read_bazelrc(&path), Ok(bazelrc_lines("build --jobs=2")));
+        }
+    }
 
     #[test]
     fn the_server_is_found_after_many_other_remote_options() {

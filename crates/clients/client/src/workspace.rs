@@ -15,13 +15,11 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
     address::Address,
-    bazelrc::{BazelOptions, read_with_imports},
+    bazelrc::{BazelOptions, SERVER_FLAGS, read_with_imports},
 };
 
 /// Bazel takes the nearest folder with one of these files for the workspace.
 const WORKSPACE_FILES: [&str; 4] = ["MODULE.bazel", "REPO.bazel", "WORKSPACE.bazel", "WORKSPACE"];
-const SERVER_FLAGS: [&str; 4] =
-    ["remote_executor", "remote_cache", "bes_backend", "experimental_remote_downloader"];
 const HEADER_FLAGS: [&str; 4] =
     ["remote_header", "remote_cache_header", "remote_exec_header", "bes_header"];
 

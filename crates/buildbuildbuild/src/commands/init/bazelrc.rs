@@ -41,5 +41,5 @@ pub(super) fn lines(clients: &Clients<'_>, token: Option<&str>) -> String {
     let hint =
         if may_lack_ca { "\n# With a private CA: build --tls_certificate=FILE\n" } else { "" };
     let workspace = bbb_client::read_bazelrc(".bazelrc".as_ref()).unwrap_or_default();
-    lines.text(&workspace) + hint
+    lines.text(&workspace) + &lines.overrides(&workspace) + hint
 }

@@ -17,21 +17,15 @@ use bbb_textfile::{BazelrcLine, Starlark};
 
 use super::{git::Checkout, scan::ScannedFiles};
 use crate::{
-    bazelrc::{BazelOptions, read_chosen},
+    bazelrc::{
+        BazelOptions, DOWNLOADER, OUTPUT_SERVICE, PROXY_FLAGS, SERVER_FLAGS, line_start,
+        read_chosen,
+    },
     ci_job,
     setup::starlark::quoted,
     warn,
     workspace::root_around,
 };
-
-/// The flags that name a server.
-const SERVER_FLAGS: [&str; 5] = [
-    "remote_executor",
-    "remote_cache",
-    "bes_backend",
-    "experimental_remote_downloader",
-    "remote_downloader",
-];
 
 /// The two names of the flag, of which older versions of Bazel know only the second.
 const HELPER_FLAGS: [&str; 2] = ["credential_helper", "experimental_credential_helper"];
@@ -184,8 +178,8 @@ impl BazelSetup {
         self.lines.iter().any(|line| line.config.is_none() && line.words.contains(&flag))
     }
 
-    /// A line for each of the workspace's that names a server or a credential helper, with the same
-    /// command and config.
+    /// A line for each of the workspace's that names a server, a proxy or a credential helper, with
+    /// the same command and config.
     fn overrides(&self, server: &str) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
         let helper = format!("127.0.0.1={HOME}/{EMPTY_HELPER_NAME}");
@@ -193,15 +187,18 @@ impl BazelSetup {
             let options = BazelOptions::of_line(line);
             // The runner is suspended when the command ends, so an upload cannot go on.
             let flags = (SERVER_FLAGS.map(|flag| (flag, server)).into_iter())
-                .chain([("bes_upload_mode", "wait_for_upload_complete")])
+                .chain(PROXY_FLAGS.map(|flag| (flag, "")))
+                .chain([(OUTPUT_SERVICE, ""), ("bes_upload_mode", "wait_for_upload_complete")])
                 .chain(HELPER_FLAGS.map(|flag| (flag, &*helper)));
-            for (flag, value) in flags.filter(|(flag, _)| options.last(flag).is_some()) {
-                let config =
-                    line.config.as_ref().map(|name| format!(":{name}")).unwrap_or_default();
-                lines.insert(format!(
-                    "{} --{flag}={value}\n",
-                    quoted(&format!("{}{config}", line.command))
-                ));
+            // The config of `setup` turns off the downloader of another service.
+            let is_of_setup = self.config.is_some() && line.config == self.config;
+            let is_replaced = |flag| {
+                options.last(flag).is_some()
+                    || is_of_setup && flag == DOWNLOADER && !options.all(flag).is_empty()
+            };
+            let start = quoted(&line_start(&line.command, line.config.as_deref()));
+            for (flag, value) in flags.filter(|(flag, _)| is_replaced(flag)) {
+                lines.insert(format!("{start} --{flag}={value}\n"));
             }
         }
         lines
@@ -255,6 +252,21 @@ mod tests {
         assert_eq!(of(&[(ARCH, "aarch64")]), Some(Some("arm64".into())));
         assert_eq!(of(&[(ARCH, "riscv64")]), None);
         assert_eq!(of(&[(ARCH, "riscv64"), (IMAGE, "none")]), Some(None));
+    }
+
+    #[test]
+    fn the_runner_reaches_only_the_cluster_and_keeps_its_downloader() {
+        let own = "common --remote_downloader=old --remote_cache_proxy=unix:/old\n\
+                   build --experimental_remote_output_service=old --bes_proxy=unix:/old\n\
+                   build:remote --experimental_remote_downloader=\n";
+        let lines = bbb_textfile::bazelrc_lines;
+        let config = Some("remote".to_owned());
+        let setup = BazelSetup { lines: lines(own), config, properties: Properties::new() };
+        let all = own.to_owned() + &String::from_iter(setup.overrides("ours"));
+        for options in BazelOptions::of_each_config(&lines(&all)) {
+            let flags = [DOWNLOADER, "remote_proxy", "bes_proxy", OUTPUT_SERVICE];
+            assert_eq!(flags.map(|flag| options.last(flag)), [Some("ours"), None, None, None]);
+        }
     }
 
     proptest! {

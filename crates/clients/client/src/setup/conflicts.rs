@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bbb_textfile::{BazelrcLine, bazelrc_lines};
 
 use super::generate::RemoteBuildConfig;
-use crate::bazelrc::{BazelOptions, options_in};
+use crate::bazelrc::{BazelOptions, line_start, options_in};
 
 pub(super) const KEEP_TOOLCHAIN: &str = "--compiler=none keeps your own C++ toolchain";
 
@@ -30,8 +30,8 @@ pub(super) fn warnings(own: &[BazelrcLine], build: &RemoteBuildConfig<'_>) -> Ve
             } else if flag != "repo_env"
                 && written.get(flag).is_some_and(|written| overrides(written, value))
             {
-                let config = line.config.as_ref().map(|it| format!(":{it}")).unwrap_or_default();
-                overridden.entry(flag).or_default().insert(format!("`{}{config}`", line.command));
+                let start = line_start(&line.command, line.config.as_deref());
+                overridden.entry(flag).or_default().insert(format!("`{start}`"));
             }
         }
     }

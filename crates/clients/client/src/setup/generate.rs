@@ -12,7 +12,7 @@ use super::{
     probe::{self, ImageTools},
     starlark::{dict, quoted},
 };
-use crate::bazelrc::BazelOptions;
+use crate::bazelrc::{BazelOptions, DOWNLOADER, PROXY_FLAGS};
 
 /// The files beside the BUILD file that make the toolchain, in the order of
 /// [`RemoteBuildConfig::toolchain_files`].
@@ -58,6 +58,13 @@ impl RemoteBuildConfig<'_> {
             format!("--host_cpu={}", self.tools.cpu.flag),
         ];
         let own = BazelOptions::with(own, Some(self.name.to_owned()));
+        // Those of another service would get the cluster's credential, and a downloader's blobs
+        // would not be in this cache.
+        for flag in [DOWNLOADER].into_iter().chain(PROXY_FLAGS) {
+            if own.last(flag).is_some() && !own.names(flag, server) {
+                lines.push(format!("--{flag}="));
+            }
+        }
         // Bazel's default retries outlast neither a short fault of the bucket nor a node's restart.
         // Without pings, it would wait for ever for a machine that is cut off.
         for (flag, default) in

@@ -361,6 +361,8 @@ fn names_each_choice_that_it_overrides() {
         ("own", "startup --experimental_remote_repo_contents_cache", "does not fill"),
         ("own", "build:ci --config=remote --remote_upload_local_results", "a client's tools"),
         ("own", "build --remote_cache=https://me:secret@cache", "--remote_cache"),
+        ("own", "common --remote_downloader=grpcs://old", "--experimental_remote_downloader"),
+        ("own", "build --remote_proxy=unix:/old", "--remote_proxy"),
         ("own", "test --remote_default_exec_properties Pool=secret", "properties for Pool;"),
         ("own", "common --enable_platform_specific_config\nbuild:linux -k", "--config=linux"),
         ("own", "build --enable_platform_specific_config\nbuild:macos -k", "specific_config, or"),
