@@ -4,6 +4,8 @@ use std::{
     fs,
     io::{Read as _, Write as _},
     net::TcpStream,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
     process::Command,
     time::Duration,
 };
@@ -88,4 +90,23 @@ fn a_node_that_fails_to_start_ends_its_series() {
     let names = Vec::from_iter(state.map(|it| it.unwrap().file_name().into_string().unwrap()));
     let count = |prefix| names.iter().filter(|name| name.starts_with(prefix)).count();
     assert_eq!([count("series-"), count("ended-")], [1, 1], "{names:?}");
+}
+
+#[tokio::test]
+async fn the_cache_and_a_new_bucket_are_private_and_an_existing_bucket_keeps_its_mode() {
+    let folder = tempfile::tempdir().unwrap();
+    let bucket = folder.path().join("mount/bucket");
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;
+    let node = Node::start_member(&bucket, &["--sandbox=none"]).await;
+    let cache =
+        node.actions().ancestors().find(|it| it.join("VERSION").exists()).unwrap().to_owned();
+    assert_eq!([mode(&cache), mode(&bucket)], [0o700, 0o700]);
+
+    for path in [&cache, &bucket] {
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    let flag = format!("--bucket={}", bucket.display());
+    let loopback = ["--bind_host=127.0.0.1", "--advertise_host=127.0.0.1", "--bind_port=0"];
+    let _node = node.restart(&[&[&flag, "--sandbox=none"][..], &loopback].concat()).await;
+    assert_eq!([mode(&cache), mode(&bucket)], [0o700, 0o755]);
 }

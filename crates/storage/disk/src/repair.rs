@@ -177,6 +177,7 @@ impl Disk {
         }
         if is_gone(layout.root()) {
             fs::create_dir(layout.root())?;
+            state::make_private(layout.root());
         }
         self.lock_again()?;
         state::restore(layout, self.seal_mtime)?;

@@ -29,6 +29,9 @@ const VERSION: &str = "buildbuildbuild store 1\n";
 /// The random bits in the store's modification time, which span about half a year of seconds.
 const MTIME_BITS: u32 = 24;
 
+/// The bits of a mode that are not the owner's.
+const GROUP_AND_OTHERS: u32 = 0o077;
+
 /// Why a folder cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -87,6 +90,7 @@ impl Folder {
         let layout = Layout::new(dir.clone());
         // Checked before the lock file is created, so that a foreign folder stays untouched.
         check_version(&layout, /* may_write */ false)?;
+        make_private(dir);
         let path = layout.lock();
         let lock = File::create(&path).map_err(io_error("make", &path))?;
         match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
@@ -120,6 +124,19 @@ impl Folder {
         state.write(&path).map_err(io_error("write", &path))?;
         let device = dir.metadata().map_err(io_error("find", dir))?.dev();
         Ok(Self { layout, lock, write_out, mtime, device, was_clean })
+    }
+}
+
+/// Keeps other users out of the store's folder. The files in it keep their modes, because actions
+/// see those.
+pub(super) fn make_private(dir: &Path) {
+    let close = |found: fs::Metadata| match found.mode() & GROUP_AND_OTHERS {
+        0 => Ok(()),
+        open => fs::set_permissions(dir, fs::Permissions::from_mode(found.mode() & !open)),
+    };
+    // A container's volume often belongs to root, and no other user is there.
+    if let Err(error) = dir.metadata().and_then(close) {
+        tracing::info!(%error, "Failed to make --cache_dir private; other users may be able to read it. Give the folder to this user");
     }
 }
 

@@ -182,7 +182,10 @@ restart() {
   trap '[ $? = 0 ] || restore >&2' EXIT
   id $name >/dev/null 2>&1 || useradd --system --user-group --home-dir "$home" $name
   for folder; do
-    if is_free "$folder" && ! (user=$name && as_user test -w "$folder"); then mkdir -p "$folder" && chown -R $name: "$folder/"; fi
+    if is_free "$folder" && ! (user=$name && as_user test -w "$folder"); then
+      [ -d "$folder" ] || install -d -m 700 "$folder"
+      chown -R $name: "$folder/"
+    fi
   done
   if is_restricted && [ ! -e $profile ]; then
     put 644 "$next/profile" $profile

@@ -8,9 +8,9 @@
 //! unchanged, though, the folder was only emptied, and the node writes the marker again.
 
 use std::{
-    fs::{self, File},
+    fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::MetadataExt as _,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -47,6 +47,12 @@ fn inode(folder: &Path) -> Option<Inode> {
     Some(Inode { device: found.dev(), number: found.ino(), created: found.created().ok()? })
 }
 
+/// Only this user can enter a new folder. An existing one keeps its mode.
+fn create_private(root: &Path) -> io::Result<()> {
+    root.parent().map_or(Ok(()), fs::create_dir_all)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(root)
+}
+
 /// The marker file that was found or created at startup.
 #[derive(Debug)]
 pub(super) struct FolderIdentity {
@@ -60,6 +66,7 @@ impl FolderIdentity {
     /// Adopts the folder's marker or creates one. Nodes that start together may each create one;
     /// all are valid.
     pub(super) fn open(root: &Path) -> io::Result<Self> {
+        create_private(root)?;
         let folder = root.join(FOLDER);
         fs::create_dir_all(&folder)?;
         let marker = match fs::read_dir(&folder)?.next() {
