@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def admin_variables(folder: Path) -> dict[str, str]:
-    return dict(word.split("=", 1) for word in shlex.split((folder / "admin.env").read_text()) if word != "export")
+    return dict(word.split("=", 1) for word in shlex.split((folder / "admin.env").read_text(), comments=True) if word != "export")
 
 
 def build_flags(bazelrc: str) -> list[str]:

@@ -55,6 +55,17 @@ def test_month(work: Path, machines: Machines, operator: Shell) -> None:
     assert operator.run(same).count("no change") == len(nodes)
 
 
+def test_a_cluster_without_a_name_has_tls_and_private_folders(work: Path, machines: Machines, operator: Shell) -> None:
+    node = machines.boot(1)
+    folders = "/srv/bucket /srv/cache"
+    operator.run("buildbuildbuild init --bucket=/srv/bucket --cache_dir=/srv/cache --worker_slots=2 --cache_size=2GiB")
+    assert "The cluster answers at grpcs://node1:1234" in operator.run("buildbuildbuild deploy node1")
+    _, builds = invite(operator, work / "bob")
+    builds.run()
+    assert node.run(f"stat --format=%a {folders}").split() == ["700", "700"]
+    assert "no change" in operator.run("buildbuildbuild deploy")
+
+
 def add_a_machine(operator: Shell, machines: Machines, nodes: Sequence[Machine]) -> Machine:
     before, new = starts(nodes), machines.boot(4)
     operator.run(printed(f"{PAGE}#add-or-remove-a-machine", number=1))

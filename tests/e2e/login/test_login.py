@@ -1,16 +1,21 @@
 # mypy: allow-untyped-decorators
 
+import hashlib
 import os
 import pty
 import select
+import socket
 import subprocess
 import termios
 import textwrap
+import threading
 import time
 import tty
 import uuid
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -79,6 +84,44 @@ def test_the_lines_override_other_services_and_outlast_a_new_ca(bazel: Bazel, tm
     with invitation_to(tmp_path / "only-a-cache", "localhost", slots=0) as invitation:
         assert "bazel shutdown" in log_in(bazel, invitation)
         assert "remote" not in build(bazel, f"build --remote_executor=grpc://{OLD}")
+
+
+def build_with_a_download(bazel: Bazel, folder: Path, workspace_lines: str, *flags: str) -> None:
+    """Bazel downloads a new file from a server on this machine, and the cluster copies it."""
+    name = f"n{uuid.uuid4().hex}"
+    (folder / name).write_text(name)
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(folder))) as origin:
+        threading.Thread(target=origin.serve_forever, daemon=True).start()
+        download = f'ctx.download("http://127.0.0.1:{origin.server_port}/{name}", "in", "{hashlib.sha256(name.encode()).hexdigest()}")'
+        rule = f"def _fetch(ctx):\n    {download}\n    ctx.file('BUILD', ctx.read(Label('//:BUILD')))\nfetch = repository_rule(_fetch)"
+        (bazel.workspace / "fetch.bzl").write_text(rule)
+        (bazel.workspace / "MODULE.bazel").write_text('fetch = use_repo_rule("//:fetch.bzl", "fetch")\nfetch(name = "fetched")')
+        try:
+            assert "2 remote" in build(bazel, workspace_lines, *flags, "@fetched//:copy")
+        finally:
+            origin.shutdown()
+
+
+def test_downloads_work_beside_an_old_downloader(bazel: Bazel, tmp_path: Path) -> None:
+    with invitation_to(tmp_path, "localhost") as invitation:
+        log_in(bazel, invitation)
+        build_with_a_download(bazel, tmp_path, f"common --remote_cache=grpc://{OLD} --experimental_remote_downloader=grpc://{OLD}")
+
+
+def test_the_token_of_init_reaches_no_old_service(bazel: Bazel, tmp_path: Path) -> None:
+    (bazel.workspace.parent / ".bazelrc").write_text("")
+    with socket.create_server(("127.0.0.1", 0)) as old:
+        servers = ("remote_executor", "remote_cache", "bes_backend", "experimental_remote_downloader")
+        flags = " ".join(f"--{flag}=grpc://127.0.0.1:{old.getsockname()[1]}" for flag in servers)
+        # Bazel would fail to connect to these.
+        flags += " --remote_proxy=unix:/absent --bes_proxy=unix:/absent"
+        for start, config in ("build", []), ("build:old", ["--config=old"]):
+            folder = tmp_path / start.replace(":", "-")
+            folder.mkdir()
+            (folder / ".bazelrc").write_text(f"{start} {flags}")
+            with invitation_to(folder, "none"):
+                build_with_a_download(bazel, folder, f"{start} {flags}\nimport {folder}/buildbuildbuild-cluster/bazelrc", *config)
+        assert select.select([old], [], [], 0)[0] == []
 
 
 def test_a_local_result_of_ci_passes_for_no_workers(bazel: Bazel, tmp_path: Path) -> None:

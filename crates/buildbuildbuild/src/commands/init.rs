@@ -12,11 +12,15 @@ use std::{collections::BTreeSet, fs, io::Write as _, os::unix::fs::symlink, path
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
-pub(crate) use self::{clients::admin_env, inherited::names_a_file, service::device_options};
 use self::{
-    clients::{Clients, PrivateCa},
+    clients::{Clients, TlsChoice},
     derived::{METRICS_TOKEN, Site},
     inherited::InheritedVariables,
+};
+pub(crate) use self::{
+    clients::{PROVISIONAL_ADDRESS, admin_env},
+    inherited::names_a_file,
+    service::device_options,
 };
 use crate::flags::{
     self, Flags, InitArgs, Machine, Origin, RawSetting, ServiceNeeds, Settings, Sources,
@@ -86,27 +90,28 @@ pub fn run(
     flags: &Flags,
     machine: &Machine,
 ) -> anyhow::Result<String> {
-    let tls_names = certificates::parse_names(tls_names, *renew)?;
     if *renew {
-        return certificates::renew(dir, tls_names, *new_ca);
+        return certificates::renew(dir, certificates::parse_names(tls_names, true)?, *new_ca);
     }
+    let tls = TlsChoice::of(tls_names, flags)?;
     let opens_pages =
         flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
     let writes_policy =
         !opens_pages && !ACCESS_FLAGS.iter().any(|name| flags.sources.find(name).is_some());
-    let mut own_files = Vec::from_iter(writes_policy.then_some(("policy", POLICY_FILE)));
-    if !tls_names.is_empty() {
-        anyhow::ensure!(
-            ["tls_cert", "tls_key"].iter().all(|name| flags.sources.find(name).is_none()),
-            "--tls_names makes a certificate: leave out --tls_cert and --tls_key"
-        );
-        own_files.extend([("tls_cert", certificates::CERTIFICATE), ("tls_key", certificates::KEY)]);
-    }
-    let (flags, settings) =
-        resolve(flags, with_init_defaults(&flags.sources, dir, &own_files)?, machine)?;
-    let path = std::path::absolute(dir.join(certificates::CA))?;
-    let private_ca = tls_names.first().cloned().map(|host| PrivateCa { path, host });
+    let resolve_with = |has_private_ca| {
+        let mut own_files = Vec::from_iter(writes_policy.then_some(("policy", POLICY_FILE)));
+        if has_private_ca {
+            own_files
+                .extend([("tls_cert", certificates::CERTIFICATE), ("tls_key", certificates::KEY)]);
+        }
+        resolve(flags, with_init_defaults(&flags.sources, dir, &own_files)?, machine)
+    };
+    // Only the settings tell whether the node listens on loopback.
+    let (_, settings) = resolve_with(tls != TlsChoice::NoPrivateCa)?;
+    let private_ca = tls.private_ca(dir, &settings)?;
+    let (flags, settings) = resolve_with(private_ca.is_some())?;
     let clients = Clients { settings: &settings, private_ca };
+    let tls_names = tls.names();
     let inherited = InheritedVariables::of(&flags, &settings, machine)?;
     let needs = ServiceNeeds::of(&flags)?;
     let own = settings.client_address(settings.listen).ip().to_string();
@@ -114,7 +119,7 @@ pub fn run(
     let hosts = Vec::from_iter(tls_names.iter().filter(|name| !name.starts_with('*')).cloned());
     let mut files = vec![(ADMIN_FILE, clients.admin_env()?)];
     files.extend(access_files(&clients, writes_policy));
-    if !tls_names.is_empty() {
+    if clients.private_ca.is_some() {
         let local = ["localhost", "127.0.0.1", &own].map(str::to_owned);
         files.extend(certificates::create(tls_names.iter().cloned().chain(local).collect())?);
     }
@@ -125,7 +130,7 @@ pub fn run(
         flags: &flags,
         needs: &needs,
         hosts: if hosts.is_empty() { vec![own] } else { hosts.clone() },
-        tls_name: tls_names.first().map(String::as_str),
+        tls_name: clients.private_ca.as_ref().map(|ca| &*ca.host),
         certificate_and_key: of_nodes.map(|(_, text)| &**text).collect(),
     };
     files.extend(site.files()?);

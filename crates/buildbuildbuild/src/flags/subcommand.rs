@@ -107,8 +107,9 @@ pub struct InitArgs {
     /// The folder for the files, none of which may exist
     #[arg(long, value_name = "DIR", default_value = CLUSTER_FOLDER)]
     pub(crate) dir: PathBuf,
-    /// Turn on TLS with a new private CA, and a certificate for these host names or addresses,
-    /// separated by commas. Clients get the first
+    /// Host names or addresses for the certificate of the new private CA, separated by commas.
+    /// Clients get the first. With none, nodes have no TLS [default: the machines of deploy; none
+    /// on loopback]
     #[arg(long = "tls_names", value_name = "NAMES", value_delimiter = ',')]
     pub(crate) tls_names: Vec<String>,
     /// Only renew the certificate in --dir, and add any --tls_names to it

@@ -158,6 +158,28 @@ fn deploy_names_what_is_wrong_with_a_folder_before_it_calls_a_machine() {
 }
 
 #[test]
+fn tls_is_on_unless_the_node_is_on_loopback_or_the_flags_say_otherwise() {
+    // `init` binds nothing, and sends nothing.
+    let real = "--listen=192.0.2.1";
+    for (flags, server, has_ca) in [
+        (&[real][..], "grpcs://192.0.2.1:1234", true),
+        (&[real, "--tls_names=a"], "grpcs://a:1234", true),
+        (&[real, "--tls_names=none"], "grpc://192.0.2.1:1234", false),
+        (&[real, "--tls_cert=a.pem", "--tls_key=a.pem"], "grpcs://192.0.2.1:1234", false),
+        (&["--listen=127.0.0.1"], "grpc://127.0.0.1:1234", false),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let (code, said) = run(folder.path(), &[&["init", "--dir=."], flags].concat());
+        assert_eq!(code, Some(0), "{said}");
+        let read = |name| fs::read_to_string(folder.path().join(name)).unwrap();
+        assert!(read("admin.env").contains(&format!("BBB_SERVER='{server}'")), "{flags:?}");
+        assert!(read("bazelrc").contains(&format!("--remote_cache={server}\n")), "{flags:?}");
+        assert_eq!(read("cluster.env").contains("BBB_TLS_CERT"), server.starts_with("grpcs"));
+        assert_eq!(folder.path().join("ca.pem").exists(), has_ca, "{flags:?}");
+    }
+}
+
+#[test]
 fn names_and_authorities_that_clients_would_refuse_are_errors() {
     let folder = tempfile::tempdir().unwrap();
     let init =

@@ -10,8 +10,8 @@ use super::{
     installed::Installed,
 };
 use crate::{
-    commands::init::{ADMIN_FILE, certificates, with_port},
-    flags::Machine,
+    commands::init::{ADMIN_FILE, PROVISIONAL_ADDRESS, certificates, with_port},
+    flags::{Machine, read_text},
 };
 
 const TLS_FILES: [&str; 2] = ["tls_cert", "tls_key"];
@@ -61,10 +61,13 @@ pub(super) fn protect(
 /// must go to the first node instead.
 pub(super) fn send_to_first_node(folder: &mut Folder, own: &Machine) {
     let is_own = folder.client_host().is_some_and(|host| host == own.client_host().to_string());
+    let admin = read_text(folder.dir.join(ADMIN_FILE)).unwrap_or_default();
+    let is_named =
+        folder.dir.join(certificates::CA).exists() && !admin.contains(PROVISIONAL_ADDRESS);
     if let Some(first) = folder.machines.0.first()
         && let Some((scheme, _)) = folder.server.as_ref().and_then(|it| it.split_once("://"))
         && is_own
-        && !folder.dir.join(certificates::CA).exists()
+        && !is_named
     {
         folder.server = Some(format!("{scheme}://{}", with_port(&first.host, folder.needs.port)));
     }

@@ -255,7 +255,7 @@ fn read<T: PemObject>(dir: &Path, name: &str) -> anyhow::Result<T> {
     let path = dir.join(name);
     let text = read_text(&path).map_err(|why| {
         anyhow::anyhow!(
-            "{} {why}; give the --dir that init --tls_names has written",
+            "{} {why}; give the --dir in which init has made a certificate",
             path.display()
         )
     })?;
