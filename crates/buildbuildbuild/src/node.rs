@@ -13,6 +13,7 @@ mod coordinator;
 pub(crate) mod data;
 mod estimates;
 mod external;
+mod fingerprint_key;
 mod fitness;
 pub(crate) mod insight;
 pub(crate) mod listener;

@@ -30,3 +30,4 @@ pub use distrust::{Distrust, describe_writer};
 pub use exec_root::{CacheExecRoot, EXEC_ROOT_SETTING, EXEC_ROOT_SETTING_NAME, ExecRootChoice};
 
 pub use shortcut_bans::{Shortcut, ShortcutBans};
+pub use stored_setting::StoredSetting;

@@ -13,13 +13,21 @@ use bbb_disk::write_durably;
 
 /// Where one setting is stored.
 #[derive(Debug)]
-pub(crate) enum StoredSetting {
-    Object { bucket: Arc<Bucket>, name: &'static str },
+pub enum StoredSetting {
+    /// Below `v1/meta`.
+    Object {
+        /// The bucket.
+        bucket: Arc<Bucket>,
+        /// The name of the object.
+        name: &'static str,
+    },
+    /// On a node without a bucket.
     File(PathBuf),
 }
 
 impl StoredSetting {
-    pub(crate) fn new(name: &'static str, bucket: Option<&Arc<Bucket>>, cache_dir: &Path) -> Self {
+    /// The setting with this name.
+    pub fn new(name: &'static str, bucket: Option<&Arc<Bucket>>, cache_dir: &Path) -> Self {
         match bucket {
             Some(bucket) => Self::Object { bucket: Arc::clone(bucket), name },
             None => Self::File(cache_dir.join(name)),
@@ -27,7 +35,7 @@ impl StoredSetting {
     }
 
     /// Returns `None` if nothing is stored.
-    pub(crate) async fn read(&self) -> anyhow::Result<Option<String>> {
+    pub async fn read(&self) -> anyhow::Result<Option<String>> {
         let context = || format!("cannot read {self}");
         let bytes = match self {
             Self::Object { bucket, name } => {
@@ -41,7 +49,8 @@ impl StoredSetting {
         Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
-    pub(crate) async fn write(&self, text: String) -> anyhow::Result<()> {
+    /// Replaces the value. The last writer wins.
+    pub async fn write(&self, text: String) -> anyhow::Result<()> {
         let context = || format!("cannot write {self}");
         match self {
             Self::Object { bucket, name } => {

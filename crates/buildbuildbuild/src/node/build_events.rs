@@ -4,11 +4,14 @@
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use bbb_bucket::Bucket;
 use bbb_build_events::{
     BuildMaintenance, Builds, Ingest, MaintenanceHost, Redaction, Retention, Spool,
 };
 use bbb_digest::{Digest, InstanceName};
+use bbb_distrust::StoredSetting;
 use bbb_dyn_async::dyn_async;
+use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_row_archive::RowWriter;
 use bbb_rows::AnyRow;
@@ -18,7 +21,7 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{
     flags::Settings,
-    node::{insight::Insight, task_groups::TaskGroups},
+    node::{data::NodeStores, fingerprint_key, task_groups::TaskGroups},
 };
 
 /// The folder in `--cache_dir` in which events wait while the bucket is slow or down. It counts
@@ -36,13 +39,14 @@ const ARCHIVE_RETRY_AFTER: Duration = Duration::from_secs(2);
 pub(crate) struct BuildEvents {
     pub(crate) ingest: Ingest,
     pub(crate) builds: Builds,
+    pub(crate) redaction: Arc<Redaction>,
 }
 
 impl BuildEvents {
     /// Starts the background tasks. It sends no request and creates no file.
-    pub(crate) fn start(
+    pub(super) fn start(
         settings: &Settings,
-        insight: &Insight,
+        NodeStores { insight, redaction, .. }: &NodeStores,
         instances: &Arc<Instances>,
         cluster: Option<watch::Receiver<Arc<ClusterView>>>,
         memory_bytes: u64,
@@ -65,20 +69,26 @@ impl BuildEvents {
             retention(settings),
             &groups.event_maintenance,
         );
-        let redaction = redaction(settings);
         Ok(Self {
-            ingest: Ingest::new(maintenance, redaction, stream_bytes, &groups.services),
+            ingest: Ingest::new(maintenance, Arc::clone(redaction), stream_bytes, &groups.services),
             builds,
+            redaction: Arc::clone(redaction),
         })
     }
 }
 
-/// The redaction rules that the flags add to the built-in ones.
-pub(crate) fn redaction(settings: &Settings) -> Arc<Redaction> {
+/// The redaction rules that the flags add to the built-in ones, and the key of fingerprints.
+pub(super) async fn redaction(
+    settings: &Settings,
+    bucket: Option<&Arc<Bucket>>,
+    tasks: &TaskGroup,
+) -> Arc<Redaction> {
+    let setting = StoredSetting::new(fingerprint_key::SETTING, bucket, &settings.cache_dir);
     Arc::new(Redaction {
         patterns: settings.events.redact.clone(),
         keep_env: settings.events.keep_env.clone(),
         secrets: settings.access.headers().map(|header| header.value.clone()).collect(),
+        fingerprint_key: fingerprint_key::start(setting, tasks).await,
     })
 }
 

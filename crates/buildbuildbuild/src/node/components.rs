@@ -28,7 +28,7 @@ use crate::{
     health::NodeHealth,
     node::{
         assets::origins,
-        build_events::{BuildEvents, redaction},
+        build_events::BuildEvents,
         estimates, insight,
         live_logs::NodeLogs,
         membership::Membership,
@@ -67,7 +67,7 @@ impl Components {
         stores: &NodeStores,
         groups: &TaskGroups,
     ) -> anyhow::Result<Self> {
-        let NodeStores { memory, disk, insight, .. } = stores;
+        let NodeStores { memory, disk, .. } = stores;
         let bucket = stores.bucket.as_ref();
         let membership = stores.membership.as_ref();
         let scheduler = start_scheduling(settings, stores, groups)?;
@@ -84,7 +84,7 @@ impl Components {
             )?;
         let view = membership.map(Membership::view);
         let build_events =
-            BuildEvents::start(settings, insight, &instances, view, memory.events_bytes, groups)?;
+            BuildEvents::start(settings, stores, &instances, view, memory.events_bytes, groups)?;
         let explainer = explainer(settings, stores, &instances, &build_events, &tracker, groups);
         let (assets, images) = start_downloads(settings, stores, &instances, groups)?;
         let store = insight::object_folder(bucket, disk, spares::FOLDER)
@@ -166,7 +166,7 @@ fn start_tracking(
         stores.insight.recorder.clone(),
         Arc::clone(telemetry),
         scheduler.dispatch(),
-        redaction(settings),
+        Arc::clone(&stores.redaction),
         history_bytes,
         Arc::clone(&rechecks) as _,
     );
@@ -284,7 +284,7 @@ fn start_scheduling(
 /// Starts the analysis of cache misses, which also stores its results if rows are recorded.
 fn explainer(
     settings: &Settings,
-    NodeStores { insight, .. }: &NodeStores,
+    NodeStores { insight, redaction, .. }: &NodeStores,
     instances: &Arc<Instances>,
     events: &BuildEvents,
     tracker: &Tracker,
@@ -294,7 +294,7 @@ fn explainer(
         index: insight.index.clone(),
         builds: events.builds.clone(),
         instances: Arc::clone(instances),
-        redaction: redaction(settings),
+        redaction: Arc::clone(redaction),
     };
     let explainer = Explainer::start(sources, &groups.event_maintenance);
     if insight.recorder.is_on() {

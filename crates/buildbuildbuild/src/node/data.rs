@@ -7,6 +7,7 @@ use std::{net::SocketAddr, sync::Arc};
 use anyhow::Context as _;
 use bbb_access::{Audit, Identities};
 use bbb_bucket::{Bucket, BucketSettings};
+use bbb_build_events::Redaction;
 use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_distrust::{
@@ -41,6 +42,7 @@ pub(super) struct NodeStores {
     pub(super) membership: Option<Membership>,
     pub(super) disk: Arc<Disk>,
     pub(super) insight: Insight,
+    pub(super) redaction: Arc<Redaction>,
     /// The disk in front of the bucket. `None` without a bucket.
     pub(super) tiers: Option<Arc<Tiers>>,
     pub(super) distrust: Arc<Distrust>,
@@ -75,6 +77,8 @@ impl NodeStores {
             memory.insight_bytes,
             &groups.insight,
         )?;
+        let redaction =
+            super::build_events::redaction(settings, bucket.as_ref(), &groups.bucket).await;
         let tiers = match &bucket {
             Some(bucket) => {
                 bucket.cache_index_in(disk.records(&InstanceName::default()));
@@ -115,7 +119,18 @@ impl NodeStores {
             &groups.bucket,
         )
         .await?;
-        Ok(Self { memory, bucket, membership, disk, insight, tiers, distrust, audit, identities })
+        Ok(Self {
+            memory,
+            bucket,
+            membership,
+            disk,
+            insight,
+            redaction,
+            tiers,
+            distrust,
+            audit,
+            identities,
+        })
     }
 }
 

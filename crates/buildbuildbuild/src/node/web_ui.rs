@@ -89,7 +89,7 @@ fn site(
         node_name: settings.node_name.clone(),
         version: bbb_client::VERSION,
         access: access(settings),
-        redaction: crate::node::build_events::redaction(settings),
+        redaction: Arc::clone(&node.build_events.redaction),
         endpoint: GrpcEndpoint {
             address,
             shares_port: settings.web_ui.listen.is_none(),

@@ -9,7 +9,11 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use bbb_build_events::{
     Build, Builds, Omitted, Outcome,
-    proto::{Request, Response},
+    proto::{
+        CommandLine, Event, Request, Response,
+        command_line::{Flag, Flags, Section},
+        event::Payload,
+    },
     script,
 };
 use futures::{Stream, StreamExt as _, stream};
@@ -168,4 +172,41 @@ async fn why_answers_for_a_build_in_which_nothing_ran() {
     let requests = stream::iter(script::requests(ID, script::build(0)));
     count_acks(&mut publish(&node, requests).await.unwrap(), &mut 0).await.unwrap();
     node.await_text(&format!("/why?q={ID}"), "0 cached, 0 not cached\nNo actions").await;
+}
+
+/// Records a build whose client has a variable, and returns what the node shows as its value.
+async fn fingerprint(node: &Node) -> String {
+    let flag = Flag { name: "client_env".into(), value: "COLOR=red".into(), ..Flag::default() };
+    let section = Section { flags: Some(Flags { flags: vec![flag] }), ..Section::default() };
+    let line = CommandLine { label: "canonical".into(), sections: vec![section] };
+    let mut events = Vec::from_iter(script::build(0));
+    events.insert(1, Event { payload: Some(Payload::CommandLine(line)), ..Event::default() });
+    let id = format!("build-{}", rand::random::<u64>());
+    let requests = Vec::from_iter(script::requests(&id, events));
+    let mut acks = publish(node, stream::iter(requests)).await.unwrap();
+    while acks.message().await.unwrap().is_some() {}
+    let details = node.await_text(&format!("/i/{id}/details.json"), "<redacted:").await;
+    details.split("<redacted:").nth(1).unwrap().split('>').next().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn fingerprints_are_equal_within_a_cache_and_differ_between_caches() {
+    let bucket = tempfile::tempdir().unwrap();
+    let first = node(bucket.path(), None).await;
+    let of_bucket = fingerprint(&first).await;
+    assert_eq!(fingerprint(&node(bucket.path(), None).await).await, of_bucket);
+
+    let single = Node::start(&["--sandbox=none"]).await;
+    let of_disk = fingerprint(&single).await;
+    assert_ne!(of_disk, of_bucket);
+    assert_eq!(fingerprint(&single.restart(&["--sandbox=none"]).await).await, of_disk);
+
+    // As if a node that started at the same time had written last. Every later version must give
+    // this fingerprint for this sample.
+    let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released/fingerprint-key-1");
+    std::fs::copy(sample, bucket.path().join("v1/meta/fingerprint-key")).unwrap();
+    let expected = "e45036e0";
+    assert_eq!(fingerprint(&node(bucket.path(), None).await).await, expected);
+    let adopted = async { while fingerprint(&first).await != expected {} };
+    tokio::time::timeout(Duration::from_mins(2), adopted).await.unwrap();
 }

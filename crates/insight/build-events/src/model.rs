@@ -22,7 +22,7 @@ pub use self::{
     target::{FailedAction, OutputGroup, Target, TargetStatus, Test, TestAttempt, TestStatus},
 };
 
-/// How the replacement of a secret starts. It is `<redacted>`, or `<redacted:1a2b>` with a
+/// How the replacement of a secret starts. It is `<redacted>`, or `<redacted:9f3c1a2b>` with a
 /// fingerprint that shows whether an environment variable differs between builds.
 pub const REDACTED: &str = "<redacted";
 

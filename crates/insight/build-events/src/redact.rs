@@ -12,11 +12,12 @@ use std::{
     borrow::Cow,
     ops::Range,
     str::FromStr,
-    sync::{Arc, LazyLock},
+    sync::{Arc, LazyLock, Mutex},
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_rows::spelling::decode_twice_encoded;
+use bbb_rows::{fingerprint, spelling::decode_twice_encoded};
+use bbb_sync::lock;
 use regex::bytes::{Regex, RegexBuilder};
 
 use self::assignment::{Assignment, AssignmentContext, is_secret_name};
@@ -80,6 +81,30 @@ pub struct Redaction {
     pub keep_env: Vec<String>,
     /// The node's own secrets.
     pub secrets: Vec<String>,
+    /// The key of the fingerprints of variables.
+    pub fingerprint_key: FingerprintKey,
+}
+
+/// A secret of the cluster, so that a reader cannot test guesses against a [`fingerprint`]. Clones
+/// share it. Until it is set, values get a plain mask.
+#[derive(Clone, Default)]
+pub struct FingerprintKey(Arc<Mutex<Option<Digest>>>);
+
+impl FingerprintKey {
+    /// Derives the key from a random `secret`.
+    pub fn set(&self, secret: &str) {
+        *lock(&self.0) = Some(Digest::of(Function::Blake3, secret.as_bytes()));
+    }
+
+    /// The name is hashed too, so that the known value of another variable gives nothing away.
+    fn mask(&self, name: &str, value: &str) -> String {
+        let Some(key) = *lock(&self.0) else { return MASK.to_owned() };
+        // BLAKE3 allows no length extension, so a prefix is a sound key.
+        let hash = |text: &str| {
+            Digest::of(Function::Blake3, &[key.hash(), text.as_bytes()].concat()).hex()
+        };
+        fingerprint::of(hash("").as_str(), hash(&format!("{name}={value}")).as_str())
+    }
 }
 
 impl Redaction {
@@ -269,9 +294,7 @@ impl Redactor {
         let mask = if assignment.context == AssignmentContext::Environment
             && !is_secret_name(assignment.name)
         {
-            // 16 bits tell values apart, and are too few to identify one.
-            let digest = Digest::of(Function::Blake3, assignment.rest.as_bytes());
-            format!("{REDACTED}:{}>", &digest.hex().as_str()[..4])
+            self.rules.fingerprint_key.mask(assignment.name, assignment.rest)
         } else {
             // Only a value with a secret's name is also removed from other text. Other headers can
             // hold a user or branch, which must stay readable elsewhere.

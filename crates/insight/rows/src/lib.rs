@@ -18,6 +18,7 @@ mod build;
 mod column;
 mod declare;
 mod discarded_run;
+pub mod fingerprint;
 mod instance_set;
 mod miss;
 mod node;

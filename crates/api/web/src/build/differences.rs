@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bbb_build_events::{Build, TargetStatus, TestAttempt};
 use bbb_html::Tone;
-use bbb_rows::Outcome;
+use bbb_rows::{Outcome, fingerprint};
 use bbb_timeline::{Action, ActionSet};
 use serde::Serialize;
 
@@ -84,6 +84,29 @@ pub(super) fn settings(before: &Invocation, after: &Invocation) -> Vec<Differenc
         ));
     }
     changes.retain(|change| !ALWAYS_DIFFERENT.contains(&&*change.name));
+    without_incomparable(changes)
+}
+
+/// Replaces the values that differ only in the key of their fingerprints by one line that says so.
+fn without_incomparable(mut changes: Vec<Difference<String>>) -> Vec<Difference<String>> {
+    let mut note = None;
+    changes.retain(|change| {
+        let (Some(before), Some(after)) = (&change.before, &change.after) else { return true };
+        let [(before, before_keys), (after, after_keys)] =
+            [before, after].map(|text| fingerprint::split(text));
+        if before != after || before_keys == after_keys {
+            return true;
+        }
+        let name = |keys: &[&str]| keys.first().filter(|it| !it.is_empty()).map(|&it| it.into());
+        note = Some(Difference {
+            kind: "build",
+            name: "Key of redacted values, so these cannot be compared".into(),
+            before: name(&before_keys),
+            after: name(&after_keys),
+        });
+        false
+    });
+    changes.extend(note);
     changes
 }
 
@@ -234,4 +257,25 @@ fn verdicts(build: &Build) -> ValuesByName<StatusLabel> {
         }
     }
     verdicts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fingerprints_of_different_keys_are_not_called_a_change() {
+        let listed = |values: [&str; 2]| {
+            let [before, after] =
+                values.map(|value| ["A", "B"].map(|name| (name.into(), value.to_owned())).into());
+            let changes = without_incomparable(differing("environment", &before, &after));
+            Vec::from_iter(changes.into_iter().map(|change| change.name)).join(" ")
+        };
+        let note = "Key of redacted values, so these cannot be compared";
+        assert_eq!(listed(["<redacted:1a2b>", "<redacted:9f3c5555>"]), note);
+        assert_eq!(listed(["<redacted:00005555>", "<redacted:9f3c5555>"]), note);
+        assert_eq!(listed(["<redacted:1a2b>", "<redacted:5555>"]), "A B");
+        assert_eq!(listed(["<redacted:9f3c1a2b>", "<redacted:9f3c5555>"]), "A B");
+        assert_eq!(listed(["X=<redacted:1a2b>", "Y=<redacted:9f3c5555>"]), "A B");
+    }
 }

@@ -10,10 +10,17 @@ use crate::proto::{
 };
 
 fn redactor() -> Redactor {
+    redactor_with_key("a key")
+}
+
+fn redactor_with_key(secret: &str) -> Redactor {
+    let fingerprint_key = FingerprintKey::default();
+    fingerprint_key.set(secret);
     Redactor::new(&Arc::new(Redaction {
         patterns: vec![r"pin (?P<secret>\d+)".parse().unwrap(), "¤.".parse().unwrap()],
         keep_env: vec!["my_*".into(), "CACHE_KEY".into()],
         secrets: vec!["open-sesame".into()],
+        fingerprint_key,
     }))
 }
 
@@ -82,6 +89,17 @@ fn keeps_only_listed_variables_and_fingerprints_the_harmless_rest() {
     let [one, two] =
         ["--client_env=f%%=1", "--client_env=f%%=2"].map(|text| option(redactor, text));
     assert!(one.starts_with("--client_env=f%%=<redacted:") && one != two, "{one} {two}");
+}
+
+#[test]
+fn the_hash_of_a_fingerprint_depends_on_the_key_and_the_name() {
+    let hash = |key, name| {
+        let masked = option(&mut redactor_with_key(key), &format!("--test_env={name}=guess"));
+        masked[masked.len() - "1a2b>".len()..].to_owned()
+    };
+    assert_eq!(hash("one", "A"), hash("one", "A"));
+    assert_ne!(hash("one", "A"), hash("two", "A"));
+    assert_ne!(hash("one", "A"), hash("one", "B"));
 }
 
 #[test]

@@ -3,9 +3,10 @@
 //!
 //! Pairs are `[before, after]`. [`Moments`] hold logarithms of build durations.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bbb_row_index::rollup::{Histogram, Merge, Usage};
+use bbb_rows::fingerprint;
 use rusqlite::{Connection, Result};
 
 use super::detect::ComparedDays;
@@ -80,6 +81,14 @@ impl ComparedBuilds {
             evidence.adjusted[sample.side].add(sample.time);
         }
         Ok(evidence)
+    }
+
+    /// Leaves out the flags with a fingerprint if those have several keys, because a new key would
+    /// look like a new value.
+    pub(super) fn comparable_flags(&self) -> impl Iterator<Item = (&str, &BuildIndices)> {
+        let keys_of = |flag| fingerprint::split(flag).1;
+        let keys = BTreeSet::from_iter(self.flags.iter().flat_map(|(flag, _)| keys_of(flag)));
+        self.flags.iter().filter(move |(flag, _)| keys.len() < 2 || keys_of(flag).is_empty())
     }
 
     /// The adjusted times of some builds.

@@ -45,7 +45,7 @@ pub(super) fn settings(evidence: &ComparedBuilds, is_explained_by_cluster: bool)
         }
     };
     let versions = evidence.versions.iter().map(|it| (CauseKind::ToolVersion, it));
-    let flags = evidence.flags.iter().map(|it| (CauseKind::FlagAdded, it));
+    let flags = evidence.comparable_flags().map(|it| (CauseKind::FlagAdded, it));
     let mut best = TopN::new(MAX_SETTINGS);
     for (kind, (name, members)) in versions.chain(flags).filter(|(_, (name, _))| !name.is_empty()) {
         let [early, late] = evidence.times_of(members);

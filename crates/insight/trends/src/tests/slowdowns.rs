@@ -57,6 +57,25 @@ histories! {
         |it| { it.flags += "\n--color=yes"; it.version = "8.0.0"; it.builds_per_day *= 2 } => None;
 }
 
+#[test]
+fn names_a_redacted_value_only_if_its_key_is_the_same() {
+    let names_it = |before: &str| {
+        let period = Period::new(Day(CHANGED + 3), 12);
+        let conditions = |day, conditions: &mut Conditions| {
+            let digits = if day < CHANGED { before } else { "9f3c5555" };
+            conditions.flags += &format!("\n--action_env=A=<redacted:{digits}>");
+            if day >= CHANGED {
+                conditions.run = 2.0;
+            }
+        };
+        let db = record(Simulation::new(0, 30, 30), period, conditions, |_| ());
+        let report =
+            times::report(&db, period, &BuildSelection::default(), Dimension::Command, None);
+        report.unwrap().change.unwrap().causes.iter().any(|cause| cause.name.contains("redacted"))
+    };
+    assert_eq!(["9f3c1a2b", "1a2b"].map(names_it), [true, false]);
+}
+
 fn check(change: fn(&mut Conditions), expected: Option<(CauseKind, &str)>) {
     let seeds = std::env::var("BBB_HISTORIES").map_or(1, |count| count.parse().unwrap());
     let is_right = |found: &Option<TimeChange>| {
