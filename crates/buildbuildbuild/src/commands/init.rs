@@ -10,7 +10,6 @@ pub(super) mod service;
 use std::{collections::BTreeSet, fs, io::Write as _, os::unix::fs::symlink, path::Path};
 
 use anyhow::Context as _;
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
 use self::{
     clients::{Clients, TlsChoice},
@@ -305,8 +304,9 @@ fn with_init_defaults(
     Ok(sources)
 }
 
+/// Hexadecimal, because random base64 can look like words, which a node refuses as a weak key.
 pub(crate) fn new_secret() -> String {
-    URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
+    format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>())
 }
 
 fn absolute(RawSetting { name, value, .. }: &RawSetting) -> anyhow::Result<String> {
