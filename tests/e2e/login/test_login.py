@@ -3,6 +3,7 @@
 import hashlib
 import os
 import pty
+import re
 import select
 import socket
 import subprocess
@@ -29,6 +30,8 @@ from lab.tasks import wait_for
 TIMEOUT_S = 60
 # Nothing listens there.
 OLD = "127.0.0.1:9"
+# Bazel warns whenever a config gives a flag two values.
+EXPECTED_WARNING = re.compile("discarding analysis cache|expanded (to )?from both option '--config=old'")
 
 
 def command(home: Path, *words: str, text: str = "", check: bool = True) -> str:
@@ -71,7 +74,7 @@ def build(bazel: Bazel, workspace_line: str = "", *flags: str) -> str:
     (bazel.workspace / ".bazelrc").write_text(workspace_line)
     (bazel.workspace / "in").write_text(str(uuid.uuid4()))
     said = bazel.run("build", "--bes_upload_mode=wait_for_upload_complete", *flags, "//:copy").stderr
-    assert [line for line in said.splitlines() if "WARNING" in line and "discarding analysis cache" not in line] == []
+    assert [line for line in said.splitlines() if "WARNING" in line and not EXPECTED_WARNING.search(line)] == []
     return next(line for line in said.splitlines() if line.startswith("INFO:") and " process" in line)
 
 
