@@ -42,11 +42,12 @@ def command(home: Path, *words: str, text: str = "", check: bool = True) -> str:
 
 @contextmanager
 def invitation_to(folder: Path, name: str, address: str = "127.0.0.1", slots: int = 1, identity: str = "dev/a") -> Iterator[str]:
-    """Runs a new cluster, with a new CA."""
+    """Runs a new cluster, with a new CA if it has a name."""
     folder.mkdir(exist_ok=True)
     hosts = [f"--{flag}={address}" for flag in ("listen", "bind_host", "advertise_host")]
     flags = [f"--cache_dir={folder}/cache", "--cache_size=1GiB", *([f"--bucket={folder}/bucket"] if slots else [])]
-    command(folder, "init", *hosts, *flags, "--autojoin_udp=false", f"--tls_names={name}", f"--worker_slots={slots}")
+    flags += [f"--tls_names={name}"] if name else []
+    command(folder, "init", *hosts, *flags, "--autojoin_udp=false", f"--worker_slots={slots}")
     with serving(folder / "node.log", BINARY, f"--config={folder}/buildbuildbuild-cluster/this-machine.env", *hosts):
         yield wait_for("an invitation", lambda: command(folder, "token", "create", identity, "--invitation", check=False).strip())
 
@@ -122,7 +123,7 @@ def test_the_token_of_init_reaches_no_old_service(bazel: Bazel, tmp_path: Path) 
             folder = tmp_path / start.replace(":", "-")
             folder.mkdir()
             (folder / ".bazelrc").write_text(f"{start} {flags}")
-            with invitation_to(folder, "none"):
+            with invitation_to(folder, name=""):
                 build_with_a_download(bazel, folder, f"{start} {flags}\nimport {folder}/buildbuildbuild-cluster/bazelrc", *config)
         assert select.select([old], [], [], 0)[0] == []
 

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 import pytest
 
 from lab.loopback import HOST
-from lab.settings import BINARY, CLIENTS
+from lab.settings import CLIENTS
 from lab.tasks import wait_for
 
 from .builds import Workspace

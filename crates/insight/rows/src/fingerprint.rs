@@ -1,8 +1,8 @@
 //! Reads the *fingerprints* that stand for redacted values of variables, such as
 //! `<redacted:9f3c1a2b>`.
 //!
-//! The last four digits are a keyed hash of the variable, and those before them name the key. Stored
-//! builds of 0.7.0 and earlier name none. Only fingerprints with the same key can be compared.
+//! The last four digits are a keyed hash of the variable, and those before them name the key.
+//! Builds of 0.7.0 and earlier name none. Only fingerprints with the same key can be compared.
 
 const START: &str = "<redacted:";
 const HASH_DIGITS: usize = 4;
