@@ -8,28 +8,32 @@
 //!
 //! Nodes that start at once must agree on one key, and some stores have no conditional writes. So
 //! they race through rounds, as in "Fast deterministic consensus in a noisy environment" (Aspnes,
-//! 2000). A node adopts a key that is in its round already, and otherwise adds its own. If the round
-//! before then has no other key, no other can enter this round any more, and the key is decided.
-//! That needs only listings that show each completed write. No node waits for another.
+//! 2000). A node adopts a key that is in its round already, and otherwise adds its own. If the
+//! round before then has no other key, no other can enter this round any more, and the key is
+//! decided. That needs only listings that show each completed write. No node waits for another.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bbb_bucket_client::{
-    BucketError, BucketSettings, connect,
+    BucketSettings, connect,
     retry::{Failure, unless_full},
     store::BucketClient,
 };
 use bbb_digest::{Digest, Function};
 use bbb_store::Result;
+use bbb_sync::Backoff;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use object_store::path::Path;
+use tokio::time::sleep;
 
 use super::{Bucket, bucket::unavailable};
 
 const MAX_KEY_BYTES: u64 = 1024;
 /// Two rounds are enough for a single node, and a few more for any number.
 const MAX_ROUNDS: u32 = 100;
+/// Nodes that keep pace with each other would race for ever without a random pause.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
 /// The objects of one bucket's key.
 struct KeyFolder<'a> {
@@ -41,8 +45,8 @@ impl Bucket {
     /// The folder of the cluster's key, relative to the prefix.
     pub const CLUSTER_KEY_FOLDER: &str = "cluster-key/v1";
 
-    /// The cluster's key. If the bucket has none, it gets the `proposal` of this node or of another.
-    /// `None` if the bucket is too full for that.
+    /// The cluster's key. If the bucket has none, it gets the `proposal` of this node or of
+    /// another. `None` if the bucket is too full for that.
     ///
     /// # Errors
     /// `Error::Unavailable` on any fault.
@@ -53,13 +57,10 @@ impl Bucket {
 }
 
 /// The cluster's key, for a command that changes nothing. `None` if there is none, or the bucket
-/// does not answer.
-///
-/// # Errors
-/// If the settings are invalid.
-pub async fn stored_cluster_key(settings: &BucketSettings) -> Result<Option<Bytes>, BucketError> {
-    let store = Arc::new(BucketClient::new(connect::connect(settings)?, settings.deadline));
-    Ok(KeyFolder::new(&store, settings).decided().await.unwrap_or_default())
+/// cannot be read.
+pub async fn stored_cluster_key(settings: &BucketSettings) -> Option<Bytes> {
+    let store = Arc::new(BucketClient::new(connect::connect(settings).ok()?, settings.deadline));
+    KeyFolder::new(&store, settings).decided().await.ok()?
 }
 
 impl<'a> KeyFolder<'a> {
@@ -83,9 +84,8 @@ impl<'a> KeyFolder<'a> {
                 self.put(&self.root.clone().join("key"), &preferred).await?;
                 return Ok(preferred);
             }
-            // Nodes that keep pace with each other would otherwise race for ever.
-            if let Some(id) = in_round(&proposals, round).min().filter(|id| *id != own_id) {
-                preferred = self.read(round, id).await?;
+            if round > 1 {
+                sleep(BACKOFF.jittered(round - 2)).await;
             }
         }
         Err(Failure::unknown("the bucket's listings do not show what was written"))
