@@ -118,7 +118,8 @@ async def test_four_machines_serve_their_owner_and_a_fifth_only_after_its_invita
     assert server == nodes[1].url
     await command(guest, work / "guest", "login", invitation, "--bazelrc")
     assert "1 remote" in await build(guest, work / "guest")
-    assert "token:dev/ann" in (await command(guest, work / "guest", "whoami", f"--server={nodes[3].url}", f"--header=x-build-key={token}")).stdout
+    at_another_node = [f"--server={nodes[3].url}", f"--header=x-build-key={token}"]
+    assert "token:dev/ann" in (await command(guest, work / "guest", "whoami", *at_another_node)).stdout
     await command(guest, work / "guest", "token", "create", "admin/ann", code=1)
     await command(nodes[2].host, work / "owner", "token", "revoke", "dev/ann")
     assert "revoked" in (await command(guest, work / "guest", "status", code=1)).stderr

@@ -227,7 +227,8 @@ def test_a_machine_with_slots_gets_slirp4netns(machines: Machines, operator: She
     """The machines have no network, so their archive is a folder with a stand-in for the package. Only the third has no archive."""
     archive = """cd /srv; mkdir -p files/DEBIAN; install -D /bin/false files/usr/bin/slirp4netns
         printf 'Package: slirp4netns\\nVersion: 1\\nArchitecture: all\\n' | tee Packages >files/DEBIAN/control
-        dpkg-deb --build files a.deb; printf 'Filename: ./a.deb\\nSize: %s\\nSHA256: %.64s\\n' $(stat -c %s a.deb) "$(sha256sum a.deb)" >>Packages
+        dpkg-deb --build files a.deb
+        printf 'Filename: ./a.deb\\nSize: %s\\nSHA256: %.64s\\n' $(stat -c %s a.deb) "$(sha256sum a.deb)" >>Packages
         echo 'deb [trusted=yes] file:/srv ./' >/etc/apt/sources.list"""
     nodes = [machines.boot(number) for number in (1, 2, 3)]
     for node in nodes:

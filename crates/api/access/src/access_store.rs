@@ -91,13 +91,14 @@ impl AccessStore {
     ) -> Result<Self, Error> {
         let access_store = Self::new(store, disk);
         let mut retries = 0;
-        while let Err(error) = access_store.list_if_changed().await {
+        while let Err(error) = access_store.list().await {
             if retries == START_RETRIES {
                 return Err(error);
             }
             sleep(START_BACKOFF.jittered(retries)).await;
             retries += 1;
         }
+        access_store.ensure_signing_key().await;
         Ok(access_store)
     }
 

@@ -115,8 +115,8 @@ impl Port {
     }
 
     /// Has `check` judge each connection that a client makes from this machine. It gets the
-    /// addresses of the client and of the port, and may block. Without it, no client counts as being
-    /// on this machine.
+    /// addresses of the client and of the port, and may block. Without it, no client counts as
+    /// being on this machine.
     #[must_use]
     pub fn with_own_machine(self, check: Option<Arc<IsOwnMachine>>) -> Self {
         Self { is_own_machine: check, ..self }

@@ -37,19 +37,19 @@ pub(super) async fn ring(
     Ok(ring)
 }
 
-/// The keys that a node would have, without changing the bucket. `None` if no node has made one.
+/// The keys that a node would get if it started now. Changes nothing in the bucket.
 ///
 /// # Errors
 /// If a key is invalid.
-pub(crate) async fn existing_ring(
+pub(crate) async fn expected_ring(
     flags: &ClusterFlags,
     bucket: &BucketFlags,
-) -> anyhow::Result<Option<KeyRing>> {
+) -> anyhow::Result<KeyRing> {
     if !flags.secret_keys.is_empty() {
-        return operators_ring(flags).map(Some);
+        return operators_ring(flags);
     }
-    let key = stored_cluster_key(&bucket.settings()).await.unwrap_or_default();
-    key.map(|key| ring_of(flags, &key)).transpose()
+    let stored = stored_cluster_key(&bucket.settings()).await;
+    ring_of(flags, &stored.unwrap_or_else(|| new_secret().into()))
 }
 
 fn operators_ring(flags: &ClusterFlags) -> anyhow::Result<KeyRing> {

@@ -151,9 +151,13 @@ fn names_wrong_addresses_and_exposed_secrets() {
     // 192.0.2.1 is reserved for documentation. Binding it fails, and nothing is sent to it.
     for (flags, kind, text) in [
         ("--listen=192.0.2.1", "error ports", "Cannot assign requested address"),
-        ("--listen=192.0.2.1", "warning access", "can write to the cache"),
-        ("--listen=192.0.2.1 --worker_slots=1", "warning access", "can run commands"),
-        ("--bucket=DIR/b --bind_host=192.0.2.1", "warning access", "can join the cluster"),
+        ("--listen=192.0.2.1", "ok access", "other machines need a token"),
+        ("--listen=192.0.2.1 --allow_anyone", "warning access", "can write to the cache"),
+        (
+            "--listen=192.0.2.1 --allow_anyone --worker_slots=1",
+            "warning access",
+            "can run commands",
+        ),
         (
             "--bucket=DIR/b --advertise_host=192.0.2.1",
             "error ports",

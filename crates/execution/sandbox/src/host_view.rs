@@ -1,5 +1,6 @@
 //! Decides which parts of the host's `/etc` and `/opt` actions see, and finds the folders with
-//! secrets in what they see (ADR 152). Other programs keep passwords in both, often readable by all.
+//! secrets in what they see (ADR 152). Other programs keep passwords in both, often readable by
+//! all.
 //!
 //! This runs in the node, because the launcher's user namespace hides the owners of files.
 //! `launcher::template` makes the mounts and the copies.

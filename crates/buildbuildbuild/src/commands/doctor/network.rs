@@ -176,17 +176,9 @@ pub(super) async fn check_peers(
         );
     }
     let Some(bucket) = &settings.bucket else { return };
-    let ring = cluster_key::existing_ring(cluster, bucket).await;
-    let tls = match ring.and_then(|ring| Ok(ring.as_ref().map(NodeTls::new).transpose()?)) {
-        Ok(Some(tls)) => tls,
-        Ok(None) if peers.is_empty() => return,
-        Ok(None) => {
-            return findings.for_check("peers").warning(
-                "no key of the cluster was found in the bucket, so no peer was tried",
-                "This node makes a key, and joins only nodes that then read it from this bucket.",
-                "If other nodes run already, give this one their --bucket and --secret_key.",
-            );
-        }
+    let ring = cluster_key::expected_ring(cluster, bucket).await;
+    let tls = match ring.and_then(|ring| Ok(NodeTls::new(&ring)?)) {
+        Ok(tls) => tls,
         Err(error) => {
             let fix = "Make a key with `openssl rand -base64 32`.";
             return findings.for_check("peers").error(

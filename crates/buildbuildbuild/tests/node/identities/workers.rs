@@ -357,7 +357,7 @@ async fn a_revoked_worker_exits_and_its_action_runs_elsewhere() {
 async fn a_wrong_start_ends_with_one_line_that_names_the_cause() {
     bbb_testing::needs!(Sandbox);
     let policy = PolicyFile::new(POLICY);
-    let (node, open) = (policy.node_without_slots().await, Node::start(&[]).await);
+    let (node, open) = (policy.node_without_slots().await, Node::start(&["--allow_anyone"]).await);
     let [ci, macs] = ["ci", "worker/macs"].map(|name| node.new_token(name));
     for (address, token, flag, code, cause) in [
         (node.address(), "", "--loglevel=warn", 1, "a worker needs a token in BBB_TOKEN"),

@@ -101,7 +101,7 @@ fn keys_are_never_shown() {
     let key: SecretKey = GOOD.parse().unwrap();
     let ring = KeyRing::new("x", std::slice::from_ref(&key)).unwrap();
     assert_eq!(format!("{key:?}"), "SecretKey(..)");
-    assert_eq!(format!("{ring:?}"), r#"KeyRing { cluster_name: "x", is_open: false, keys: 1 }"#);
+    assert_eq!(format!("{ring:?}"), r#"KeyRing { cluster_name: "x", keys: 1 }"#);
 }
 
 #[test]
