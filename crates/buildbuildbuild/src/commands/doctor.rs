@@ -101,11 +101,13 @@ async fn check_node(findings: &mut Findings, args: &DoctorArgs, settings: &Setti
         Some(flags) => bucket::check(findings, flags, settings).await,
         None => Some(exec_root::ExecRootState::on_disk(settings)),
     };
+    let bucket = settings.bucket.as_ref().filter(|_| cache.is_some());
     if let Some(cache) = cache {
         exec_root::check(findings.for_check("sandbox"), cache, settings);
     }
     if let Some(cluster) = &settings.cluster {
-        network::check_peers(findings, settings, cluster, &args.peer, running.as_ref()).await;
+        network::check_peers(findings, settings, (cluster, bucket), &args.peer, running.as_ref())
+            .await;
     }
     security::check_tls(findings.for_check("tls"), settings);
     security::check_access(findings.for_check("access"), settings);

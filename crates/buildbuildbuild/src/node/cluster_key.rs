@@ -37,18 +37,22 @@ pub(super) async fn ring(
     Ok(ring)
 }
 
-/// The keys that a node would get if it started now. Changes nothing in the bucket.
+/// The keys that a node would get if it started now. Changes nothing in the `bucket`, which is
+/// `None` if it cannot be used.
 ///
 /// # Errors
 /// If a key is invalid.
 pub(crate) async fn expected_ring(
     flags: &ClusterFlags,
-    bucket: &BucketFlags,
+    bucket: Option<&BucketFlags>,
 ) -> anyhow::Result<KeyRing> {
     if !flags.secret_keys.is_empty() {
         return operators_ring(flags);
     }
-    let stored = stored_cluster_key(&bucket.settings()).await;
+    let stored = match bucket {
+        Some(bucket) => stored_cluster_key(&bucket.settings()).await,
+        None => None,
+    };
     ring_of(flags, &stored.unwrap_or_else(|| new_secret().into()))
 }
 

@@ -19,7 +19,7 @@ use super::{
     finding::{Check, Findings},
 };
 use crate::{
-    flags::{ClusterFlags, Settings},
+    flags::{BucketFlags, ClusterFlags, Settings},
     health::open_ports,
     node::{cluster_key, listener::bind_socket},
 };
@@ -148,11 +148,12 @@ pub(super) fn check_health(mut check: Check<'_>, page: &ClusterResponse) {
     }
 }
 
-/// Probes the peers that are named, and the members that the running node lists.
+/// Probes the peers that are named, and the members that the running node lists. `bucket` is `None`
+/// if it has failed its check.
 pub(super) async fn check_peers(
     findings: &mut Findings,
     settings: &Settings,
-    cluster: &ClusterFlags,
+    (cluster, bucket): (&ClusterFlags, Option<&BucketFlags>),
     named: &[HostPort],
     running_node: Option<&ClusterResponse>,
 ) {
@@ -175,7 +176,6 @@ pub(super) async fn check_peers(
             "Add --autojoin_s3=members, or --join=HOST:7946.",
         );
     }
-    let Some(bucket) = &settings.bucket else { return };
     let ring = cluster_key::expected_ring(cluster, bucket).await;
     let tls = match ring.and_then(|ring| Ok(NodeTls::new(&ring)?)) {
         Ok(tls) => tls,
