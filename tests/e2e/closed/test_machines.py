@@ -11,6 +11,7 @@ import pytest
 
 from lab import loopback
 from lab.bazel import Bazel
+from lab.complaints import OPEN_PORT
 from lab.loopback import CHECKOUT
 from lab.network import Host
 from lab.node import Node
@@ -79,7 +80,8 @@ def try_routes(visitor: Host, node: Node) -> None:
                 else:
                     assert status == 401, (method, path, status, body)
         for accept in ("*/*", "text/html"):
-            assert INVITE in loopback.exchange(node.host.address, node.port, "GET", "/", None, {"accept": accept})[1].decode()
+            page = loopback.exchange(node.host.address, node.port, "GET", "/", None, {"accept": accept})[1].decode()
+            assert INVITE in re.sub("<[^>]*>", "", page)
 
 
 async def try_methods(visitor: Host, node: Node) -> None:
@@ -94,7 +96,7 @@ async def try_methods(visitor: Host, node: Node) -> None:
 
 
 @pytest.mark.tools("bazel")
-@pytest.mark.warns("(announcement|packet) refused|Refused a node|no_peers")
+@pytest.mark.warns("(announcement|packet|node) refused|no_peers")
 async def test_four_machines_serve_their_owner_and_a_fifth_only_after_its_invitation(machines: Machines, work: Path) -> None:
     nodes = [machines.new_node() for _ in range(4)]
     await join(nodes)
@@ -144,7 +146,7 @@ async def test_a_node_without_a_bucket_invites_too(machines: Machines, work: Pat
     assert "You are token:dev/ann" in (await command(guest, work / "guest", "whoami")).stdout
 
 
-@pytest.mark.warns("anyone who can reach")
+@pytest.mark.warns(OPEN_PORT)
 async def test_allow_anyone_opens_the_node(machines: Machines, work: Path) -> None:
     node = machines.new_node("--allow_anyone")
     await node.start()

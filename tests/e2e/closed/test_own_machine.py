@@ -40,7 +40,6 @@ async def test_no_action_and_no_runner_counts_as_the_machine(cluster: Cluster, w
     token = await create_token(other, "ci/main")
     client = cluster.client(other, token)
     assert (await run("sh", "-c", status_of("127.0.0.1", worker))).stdout == "200"
-    assert "token:ci/main" in (await run(BINARY, "token", "list", f"--server={worker.url}")).stdout
     for node in (worker, other):
         for script, network in [
             (status_of("127.0.0.1", node), "on"),

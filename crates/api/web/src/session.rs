@@ -172,7 +172,7 @@ async fn sign_out(request: PageRequest) -> PageResult {
         Ok(()) => {
             if matches!(caller.credential(), Credential::Session(_) | Credential::TokenSession(_)) {
                 // A node that does not answer reads the change by itself within seconds.
-                request.site.token_support.announce_revocation().await;
+                request.site.token_support.announce_change().await;
             }
             request.redirect(&Url::new("/"))?
         }

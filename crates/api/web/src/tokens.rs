@@ -20,8 +20,8 @@ const FORM_LIFETIME_SECONDS: u64 = 24 * 3600;
 
 /// What sessions and this page need from the rest of the node.
 pub trait TokenSupport: Send + Sync {
-    /// Has the other nodes read a stored revocation now. Returns those that have not confirmed it.
-    fn announce_revocation(&self) -> BoxFuture<'_, Vec<String>>;
+    /// Has the other nodes read the stored tokens now. Returns those that have not confirmed it.
+    fn announce_change(&self) -> BoxFuture<'_, Vec<String>>;
 
     /// The token in `invitation`. `None` if that is no invitation.
     fn token_of(&self, invitation: &str) -> Option<String>;
@@ -134,13 +134,20 @@ async fn make_token(request: &PageRequest, form: &TokenForm) -> Result<String, b
         return Err(invalid("the address must look like grpcs://HOST:PORT"));
     }
     let by = &request.visitor.caller;
-    let Some((made, _)) = form.id.split_once('-') else {
-        return identities.create_token(by, &form.name, Some(&form.expires_in)).await;
+    let is_first = identities.trusts_all_actions();
+    let token = match form.id.split_once('-') {
+        None => identities.create_token(by, &form.name, Some(&form.expires_in)).await?,
+        Some((made, _))
+            if request.now.abs_diff(made.parse().unwrap_or(0)) > FORM_LIFETIME_SECONDS =>
+        {
+            return Err(invalid("the form was more than a day old; send it again"));
+        }
+        Some(_) => identities.create_token_once(by, &form.name, &form.expires_in, &form.id).await?,
     };
-    if request.now.abs_diff(made.parse().unwrap_or(0)) > FORM_LIFETIME_SECONDS {
-        return Err(invalid("the form was more than a day old; send it again"));
+    if is_first {
+        request.site.token_support.announce_change().await;
     }
-    identities.create_token_once(by, &form.name, &form.expires_in, &form.id).await
+    Ok(token)
 }
 
 fn draw_token(request: &PageRequest, form: &TokenForm, token: &str) -> Page {
@@ -201,7 +208,7 @@ fn confirmation(id: &str, tokens: &[ListedToken]) -> Html {
 
 async fn revoke(request: PageRequest) -> PageResult {
     request.identities()?.revoke(&request.visitor.caller, &request.field("id")).await?;
-    let silent = request.site.token_support.announce_revocation().await;
+    let silent = request.site.token_support.announce_change().await;
     if silent.is_empty() {
         return request.redirect(&Url::new("/tokens"));
     }

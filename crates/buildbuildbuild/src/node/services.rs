@@ -21,7 +21,6 @@ use bbb_grpc::{
 use bbb_node_rpc::{Fitness, ImagesService, work::WorkService};
 use bbb_port::{CallMetrics, ClientTls, IsOwnMachine, Port, TlsFiles};
 use bbb_rechecks::Rechecks;
-use bbb_sandbox::Origin;
 use bbb_scheduler::WorkerOffer;
 use bbb_store::{BackingStore, Instances, Stores, TreeCache, Trees};
 use bbb_telemetry::Telemetry;
@@ -92,11 +91,8 @@ impl ServiceDependencies<'_> {
     /// ask.
     pub(crate) fn own_machine(&self) -> Option<Arc<IsOwnMachine>> {
         let identities = Arc::clone(self.identities);
-        let check = move |client, server| match bbb_sandbox::origin_of(client, server) {
-            Origin::Host => true,
-            Origin::Sandbox => false,
-            // Until somebody has a token, all actions are the owner's.
-            Origin::Unknown => !identities.has_issued_tokens(),
+        let check = move |client, server| {
+            identities.trusts_all_actions() || bbb_sandbox::is_outside_sandboxes(client, server)
         };
         self.settings.access.is_default().then(|| Arc::new(check) as _)
     }

@@ -17,7 +17,7 @@ pub(super) struct NodeTokenSupport {
 }
 
 impl TokenSupport for NodeTokenSupport {
-    fn announce_revocation(&self) -> BoxFuture<'_, Vec<String>> {
+    fn announce_change(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async {
             let Some(fitness) = &self.fitness else { return Vec::new() };
             let answers = fitness.have_peers_catch_up().await.into_iter();

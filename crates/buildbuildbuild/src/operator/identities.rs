@@ -179,12 +179,19 @@ async fn list(State(gate): State<Gate>) -> Result<Json<Value>, HttpError> {
 
 async fn create(
     State(gate): State<Gate>,
+    Extension(propagation): Extension<Propagation>,
     extensions: Extensions,
     Query(TokenQuery { name, expires_in }): Query<TokenQuery>,
 ) -> Result<String, HttpError> {
     let by = caller(&extensions);
-    let token = identities(&gate)?.create_token(&by, &name, expires_in.as_deref()).await;
-    Ok(token.map_err(http_error)? + "\n")
+    let identities = identities(&gate)?;
+    let is_first = identities.trusts_all_actions();
+    let token = identities.create_token(&by, &name, expires_in.as_deref()).await;
+    let token = token.map_err(http_error)?;
+    if is_first {
+        propagation.confirm().await;
+    }
+    Ok(token + "\n")
 }
 
 async fn revoke(

@@ -62,7 +62,7 @@ pub use bbb_sandbox_api::*;
 pub use conceal::conceal_secrets;
 pub use launcher::{oom_group_file, undelegated_service};
 pub use linux_sandbox::{LinuxSandbox, start};
-pub use origin::{Origin, origin_of};
+pub use origin::is_outside_sandboxes;
 pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 
 /// Host folders that actions see, read-only, where they exist. Those that are links stay links.

@@ -23,17 +23,6 @@ const INODE_OFFSET: usize = NLMSGHDR_BYTES + 68;
 /// The most ancestors of a process that are looked at.
 const MAX_ANCESTORS: usize = 256;
 
-/// Where a connection was made.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// By a program outside the sandboxes.
-    Host,
-    /// By an action or a runner, or by this process, which connects only for its clients.
-    Sandbox,
-    /// The socket or its process cannot be found. An action can cause that on purpose.
-    Unknown,
-}
-
 /// A socket as the kernel reports it.
 struct Socket {
     uid: u32,
@@ -48,20 +37,22 @@ struct ProcessStatus {
     is_nested: bool,
 }
 
-/// The origin of the open connection from `client` to `server`. Blocks on reading `/proc`.
-pub fn origin_of(client: SocketAddr, server: SocketAddr) -> Origin {
+/// Whether the open connection from `client` to `server` was made by another program of this
+/// machine, outside all sandboxes. False if its socket or process cannot be found, because an
+/// action can hide both. Blocks on reading `/proc`.
+pub fn is_outside_sandboxes(client: SocketAddr, server: SocketAddr) -> bool {
     // A socket that its process has closed has no inode.
     let Some(socket) = find_socket(client, server).filter(|socket| socket.inode != 0) else {
-        return Origin::Unknown;
+        return false;
     };
     if launcher::ACTION_HOST_IDS.contains(&socket.uid) {
-        return Origin::Sandbox;
+        return false;
     }
     match find_process(&socket) {
-        Some(pid) => origin_of_process(pid),
+        // This process connects only for its clients.
+        Some(pid) => pid != std::process::id() && has_no_launcher_above(pid),
         // The processes of other users are hidden, and none of them is an action of this user.
-        None if socket.uid != rustix::process::geteuid().as_raw() => Origin::Host,
-        None => Origin::Unknown,
+        None => socket.uid != rustix::process::geteuid().as_raw(),
     }
 }
 
@@ -129,22 +120,20 @@ fn find_process(socket: &Socket) -> Option<u32> {
     pids.into_iter().rev().find(has_socket)
 }
 
-/// Every process of an action descends from a launcher, because orphans stay in their sandbox.
-fn origin_of_process(mut pid: u32) -> Origin {
-    if pid == std::process::id() {
-        return Origin::Sandbox;
-    }
-    // A hidden ancestor of a process outside all pid namespaces belongs to another user.
-    let mut if_hidden = Origin::Unknown;
+/// Every process of an action descends from a launcher, because orphans stay in their sandbox. The
+/// program of a bridge counts as part of its sandbox.
+fn has_no_launcher_above(mut pid: u32) -> bool {
+    // Only outside all pid namespaces is it certain that a hidden parent is no launcher.
+    let mut may_end = false;
     for _ in 0..MAX_ANCESTORS {
-        let Some(status) = ProcessStatus::of(pid) else { return if_hidden };
+        let Some(status) = ProcessStatus::of(pid) else { return may_end };
         if status.name == bridge::PROGRAM || is_launcher(pid) {
-            return Origin::Sandbox;
+            return false;
         }
-        if_hidden = if status.is_nested { Origin::Unknown } else { Origin::Host };
+        may_end = !status.is_nested;
         pid = status.parent;
     }
-    Origin::Unknown
+    false
 }
 
 fn is_launcher(pid: u32) -> bool {
@@ -173,8 +162,8 @@ mod tests {
 
     use super::*;
 
-    /// The origin of a connection that a shell makes, whose first argument is `argument`.
-    fn origin_of_shell(argument: &str) -> Origin {
+    /// Judges the connection of a shell whose parent has the first argument `argument`.
+    fn is_shell_outside(argument: &str) -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let folder = tempfile::tempdir().unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -184,16 +173,16 @@ mod tests {
         let shell = shell.arg(argument).current_dir(&folder).stdin(Stdio::null());
         let mut shell = shell.spawn().unwrap();
         let (stream, client) = listener.accept().unwrap();
-        let origin = origin_of(client, stream.local_addr().unwrap());
+        let is_outside = is_outside_sandboxes(client, stream.local_addr().unwrap());
         drop(stream);
         shell.wait().unwrap();
-        origin
+        is_outside
     }
 
     #[test]
     fn only_a_descendant_of_a_launcher_is_in_a_sandbox() {
-        assert_eq!(origin_of_shell("script"), Origin::Host);
-        assert_eq!(origin_of_shell(launcher::ARGUMENT), Origin::Sandbox);
+        assert!(is_shell_outside("script"));
+        assert!(!is_shell_outside(launcher::ARGUMENT));
     }
 
     #[test]
@@ -202,8 +191,8 @@ mod tests {
         let server = listener.local_addr().unwrap();
         let stream = TcpStream::connect(server).unwrap();
         let client = stream.local_addr().unwrap();
-        assert_eq!(origin_of(client, server), Origin::Sandbox);
+        assert!(!is_outside_sandboxes(client, server));
         drop(stream);
-        assert_eq!(origin_of(client, server), Origin::Unknown);
+        assert!(!is_outside_sandboxes(client, server));
     }
 }

@@ -124,10 +124,12 @@ impl Identities {
         Ok(token)
     }
 
-    /// Whether the cluster has issued any token that is, or lately was, valid.
-    pub fn has_issued_tokens(&self) -> bool {
+    /// Whether the node serves its own machine, and nobody has ever had a token. All actions are
+    /// then the owner's. So all nodes must learn of the first token before its holder does.
+    pub fn trusts_all_actions(&self) -> bool {
         let snapshot = self.access_store.snapshot();
-        !snapshot.tokens.is_empty() || !snapshot.revoked.is_empty()
+        let has_no_token = snapshot.tokens.is_empty() && snapshot.revoked.is_empty();
+        self.source() == PolicySource::Default && has_no_token
     }
 
     /// Whether external workers may attach: the policy file has a rule for them, or without such a
