@@ -8,6 +8,7 @@ from pathlib import Path
 _NODE_IS_MISSING = 'New health finding finding="machine_missing"'
 _WORK_FAILS = "storage is unavailable|New health finding|Task failed because of a fault|Failed to cache the result"
 
+OPEN_PORT = "anyone who can reach .* can run commands on"
 STOPS_AT_ONCE = "Stopping at once"
 # What a node may say while another is dead, frozen or cut off.
 NODE_IS_LOST = (

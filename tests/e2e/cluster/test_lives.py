@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import agree, keep_seeing, see
-from lab.complaints import NODE_IS_LOST, STOPS_AT_ONCE
+from lab.complaints import NODE_IS_LOST, OPEN_PORT, STOPS_AT_ONCE
 from lab.ledger import Ledger, Totals
 from lab.settings import by_length
 from lab.tasks import wait_until
@@ -62,8 +62,9 @@ async def test_deaths_and_returns_are_noticed(site: Site) -> None:
     await agree(nodes)
 
 
+@pytest.mark.warns(OPEN_PORT)
 async def test_a_leaving_node_finishes_open_calls_until_a_second_signal(site: Site, work: Path, seed: int) -> None:
-    *others, leaving = nodes = await site.form(3, JOIN_FIRST, "--drain_timeout=5m")
+    *others, leaving = nodes = await site.form(3, JOIN_FIRST, "--drain_timeout=5m", "--allow_anyone")
     ledger = Ledger(work / "ledger", others[0].host)
 
     async def leave_during_upload(size_bytes: int) -> asyncio.Task[Totals]:

@@ -33,6 +33,7 @@ def bucket(network: Network, work: Path) -> Iterator[S3Server]:
 @pytest.fixture
 async def site(cluster: Cluster, network: Network, work: Path) -> AsyncIterator[Site]:
     """Three nodes behind a balancer, and a fourth that has not started."""
+    cluster.flags.append("--allow_anyone")
     nodes = [cluster.new_node(SLOTS, ["--memory=64MiB", "--drain_timeout=120s"], host=network.host(number)) for number in (1, 2, 3, 4)]
     for node in nodes:
         subprocess.run(node.host.command(*LARGE_FRAMES), check=True)

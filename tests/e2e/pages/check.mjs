@@ -195,5 +195,6 @@ for (const [url, found] of await inspect(page, [...pages, "/nothing"].map((path)
 }
 await check("so does the sign-in form", () => passesInspection(GUARDED));
 await page.close();
-await checkAccess(browser, pages, files["page.txt"].digest.split("/")[0]);
+// A node with only a required header has no tokens.
+await checkAccess(browser, pages.filter((path) => path !== "/tokens"), files["page.txt"].digest.split("/")[0]);
 await browser.close();
