@@ -164,7 +164,7 @@ impl AuthCheck {
                     missing_right(identity, caller.credential(), need, request);
                 if is_default && client.is_own_machine {
                     reason += "; on this machine, a call without a token may do everything: \
-                               give --server=grpc://127.0.0.1:PORT, and unset BBB_TOKEN";
+                               run `buildbuildbuild logout`, or unset BBB_TOKEN";
                 }
                 (refusal, reason)
             }

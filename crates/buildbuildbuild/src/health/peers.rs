@@ -70,7 +70,7 @@ impl PeerCheck {
             return None;
         }
         let why = if self.last_mismatch.is_some_and(|at| at.elapsed() < MISMATCH_COUNTS_FOR) {
-            "other nodes of this cluster name have another --secret_key, or without one another bucket; give all the same"
+            "other nodes of this cluster name have another key; give all the same --secret_key, or none and the same bucket. If that bucket has lost its key, restart the older nodes"
         } else if self.sources.has_join_list
             && !self.had_peers
             && self.started.elapsed() > JOIN_WITHIN

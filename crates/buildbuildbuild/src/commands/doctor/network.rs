@@ -230,7 +230,7 @@ fn report_peer(
             return check.warning(format!("cannot connect to {peer}: {error}"), consequence, fix);
         }
         PeerProbe::HandshakeFailed(why) => {
-            let fix = "Give both the same --bucket, --cluster_name and --secret_key. To change the key, see docs/how-to/rotate-keys.md.";
+            let fix = "Give both the same --bucket, --cluster_name and --secret_key. If the bucket has lost its key, restart the older node. To change the key, see docs/how-to/rotate-keys.md.";
             return check.error(format!("{peer} {why}"), consequence, fix);
         }
         PeerProbe::Trusted(page) => page,
