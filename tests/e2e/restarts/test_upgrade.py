@@ -79,7 +79,7 @@ async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Clust
 
 
 @pytest.mark.parametrize("write_back", [False, True])
-@pytest.mark.warns("no --secret_key|packet refused|Refused a (node|member list entry)")
+@pytest.mark.warns("no --secret_key|(packet|node) refused|Refused a (node|member list entry)")
 async def test_nodes_without_a_key_form_two_clusters_until_all_are_upgraded(cluster: Cluster, ledger: Ledger, work: Path) -> None:
     cluster.flags.remove(cluster.key_flag)
     cluster.binary = OLD_BINARY
@@ -92,6 +92,10 @@ async def test_nodes_without_a_key_form_two_clusters_until_all_are_upgraded(clus
             wait.cancel()
         await done.pop()
 
+    # With write-back, that takes an upload. The builds never let all queues be empty.
+    async def is_shared() -> bool:
+        return not any([(await ledger.try_verify(reader)).failures for reader in (nodes[0], nodes[-1])])
+
     with balancer(work, nodes, "--dead_after_ms=10000") as front:
         async with building(work, front.url):
             for count, node in enumerate(nodes, 1):
@@ -102,9 +106,7 @@ async def test_nodes_without_a_key_form_two_clusters_until_all_are_upgraded(clus
                 for side in filter(None, (nodes[:count], nodes[count:])):
                     await agree(side)
                     await ledger.write(side[0], 10 * count + len(side), 10)
-                await cluster.until_uploaded()
-                for reader in (nodes[0], nodes[-1]):
-                    await ledger.verify(reader)
+                await wait_until("each side serves the writes of the other", is_shared, 120)
             await progresses_anywhere()
     await assert_opens_whole(cluster, ledger)
 
