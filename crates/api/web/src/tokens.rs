@@ -257,7 +257,7 @@ fn draw_form(form: &TokenForm) -> Html {
         form.stack.narrow method="post" action="/tokens" autocomplete="off" {
             @if let Some(problem) = &form.problem { (banner(Tone::Bad, "There is no invitation", problem)) }
             input type="hidden" name="form" value=(form.id);
-            label { span { "Name, for which the policy file has a rule" } input name="name" value=(form.name) required; }
+            label { span { "Name, for which the policy has a rule" } input name="name" value=(form.name) required; }
             label { span { "Expires in, such as 90d; empty for never" } input name="expires_in" value=(form.expires_in); }
             label { span { "Address at which build tools reach the cluster" } input name="server" value=(form.server) required; }
             button.primary { "Make the invitation" }
