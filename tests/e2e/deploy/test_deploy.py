@@ -232,7 +232,7 @@ def test_a_machine_with_slots_gets_slirp4netns(machines: Machines, operator: She
         echo 'deb [trusted=yes] file:/srv ./' >/etc/apt/sources.list"""
     nodes = [machines.boot(number) for number in (1, 2, 3)]
     for node in nodes:
-        node.run("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/*")
+        node.run("dpkg --purge slirp4netns; rm -f /etc/apt/sources.list /etc/apt/sources.list.d/*")
     for node in nodes[:2]:
         node.run(archive)
     operator.run(f"buildbuildbuild {INIT}")
