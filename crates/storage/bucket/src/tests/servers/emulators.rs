@@ -19,6 +19,7 @@ async fn azurite_answers_all_requests() {
     let (_server, url) = azurite();
     let bucket = clouds::open("az://bbb/a/prefix", &url, &KEYS).await.unwrap();
     answers_all_requests(&bucket).await;
+    cluster_key::agrees(&bucket).await;
     let [one, other] = ["records", "records/b"].map(|name| bucket.records(&instance(name)));
     conformance::records(&*one, &*other).await;
     // Tables are uploaded in parts.
