@@ -147,7 +147,9 @@ def show_bazel(tools: Path) -> None:
     """Writes `tools/bin/bazel`: a Bazel 9 that needs no registry, keeps all its files in HOME, and reads the usual rc files."""
     bazelrc = (CLIENTS / "bazelrc-9").read_text().replace("--symlink_prefix=/", "")
     (tools / "modules").mkdir()
-    for number, module in enumerate(re.findall(r"=(/[^']*)'", bazelrc)):
+    # The file also names googletest, which is installed only for the builds that need it.
+    modules = [it for it in re.findall(r"=(/[^']*)'", bazelrc) if Path(it).exists()]
+    for number, module in enumerate(modules):
         bazelrc = bazelrc.replace(f"={module}'", f"={show(Path(module), tools / 'modules' / str(number))}'")
     (tools / "bazelrc").write_text(bazelrc)
     bazel = show(CLIENTS / "bazel", tools / "bazel")

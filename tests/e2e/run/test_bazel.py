@@ -18,7 +18,7 @@ from lab.settings import BINARY, CLIENTS
 PAGE = "docs/how-to/run.md"
 
 
-@pytest.mark.tools("bazel", "googletest")
+@pytest.mark.tools("bazel")
 async def test_bazel_uses_a_cluster_of_one_slot_without_any_edit(cluster: Cluster, policy: Path, work: Path, gates: Path) -> None:
     show_bazel(gates)
     # The worker's own tools now include Bazel.

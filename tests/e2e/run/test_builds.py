@@ -106,7 +106,7 @@ async def test_report_never_passes_after_a_failure_of_ours_or_an_interrupt(node:
     assert [it["status"] for it in await ended_calls(node, 3)] == ["passed", "failed", "cancelled"]
 
 
-@pytest.mark.tools("bazel", "googletest")
+@pytest.mark.tools("bazel")
 async def test_a_call_stands_for_the_builds_of_its_command(cluster: Cluster, work: Path, gates: Path) -> None:
     show_bazel(gates)
     bind(gates / "bin", "/usr/local/bin")

@@ -131,7 +131,7 @@ async def test_the_image_is_as_new_apart_from_its_caches(cluster: Cluster, work:
         assert await existing(origin.clone(work / "second", job="2"), [*paths, "/usr/bin/tcc"], *flags) == [paths[0], "/usr/bin/tcc"]
 
 
-@pytest.mark.tools("bazel", "googletest")
+@pytest.mark.tools("bazel")
 async def test_the_next_job_finds_bazels_server_and_no_other_process(hasty_node: Node, work: Path, gates: Path) -> None:
     show_bazel(gates)
     files = {"MODULE.bazel": "", ".gitignore": "/bazel-*\n/user.bazelrc\n/MODULE.bazel.lock\n", "in": "1\n"}

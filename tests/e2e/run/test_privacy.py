@@ -100,7 +100,7 @@ async def test_without_a_policy_a_reader_does_not_see_the_output(cluster: Cluste
     assert report.startswith("## Failed") and NOTES not in report
 
 
-@pytest.mark.tools("bazel", "googletest")
+@pytest.mark.tools("bazel")
 @pytest.mark.parametrize(("strategy", "is_external"), [("remote", False), ("local", True)])
 async def test_a_secret_that_bazel_gets_is_on_no_page(
     cluster: Cluster, policy: Path, work: Path, gates: Path, strategy: str, is_external: bool

@@ -295,7 +295,7 @@ async def test_a_warming_spare_gives_way_to_work_and_to_a_stop(cluster: Cluster,
 
 
 @release
-@pytest.mark.tools("bazel", "googletest")
+@pytest.mark.tools("bazel")
 async def test_a_pull_request_finds_bazel_running_after_a_restart(cluster: Cluster, policy: Path, work: Path, gates: Path) -> None:
     show_bazel(gates)
     bind(gates / "bin", "/usr/local/bin")
