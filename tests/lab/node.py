@@ -9,7 +9,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -155,6 +155,16 @@ class Node:
         return any(is_below(int(row.split()[0])) for row in rows if text in row)
 
     # What it says
+
+    def files_with(self, text: str) -> list[str]:
+        """The files in its cache that have this text. The node may remove one meanwhile, such as a write that has reached the bucket."""
+        found = []
+        for folder, _, names in os.walk(self.cache):
+            for path in (Path(folder, name) for name in names):
+                with suppress(FileNotFoundError):
+                    if not path.is_symlink() and path.is_file() and text.encode() in path.read_bytes():
+                        found.append(str(path))
+        return found
 
     def log(self) -> str:
         return (self.folder / "node.log").read_text(errors="replace")

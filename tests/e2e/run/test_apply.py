@@ -66,12 +66,11 @@ async def test_ignored_files_stay_there_and_are_not_stored(checkout: Checkout, n
     ended = await checkout.shell(script, "--apply")
     assert "applied the changes of .gitignore, deleted.gen, in/a.gen, target/tracked\n" in ended.stderr
     assert (checkout.folder / "mine.gen").read_text() == "mine"
-    stored = await run("grep", "-rl", "left-42", node.cache)
-    assert all("/root/checkout/" in path for path in stored.stdout.splitlines())
+    assert {"/root/checkout/" in path for path in node.files_with("left-42")} == {True}
     await checkout.shell(f"ls {ignored}")
     await checkout.here("git rm -qf --cached .gitignore; echo '*' >.gitignore")
     assert "applied" not in (await checkout.shell("echo left-$((6 * 7)) >>said; cat file >>said", "--apply")).stderr
-    assert all("/root/checkout/" in path for path in (await run("grep", "-rl", "left-42", node.cache)).stdout.splitlines())
+    assert {"/root/checkout/" in path for path in node.files_with("left-42")} == {True}
 
 
 async def test_what_has_changed_here_meanwhile_is_kept_and_named(cluster: Cluster, work: Path, gates: Path) -> None:

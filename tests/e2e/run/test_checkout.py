@@ -37,8 +37,7 @@ async def test_sends_what_git_tracks_or_does_not_ignore(checkout: Checkout, node
     plain = [".gitignore", ".gitmodules", "file", "library/.gitignore", "library/code", "new/untracked"]
     assert sorted(listed) == sorted([*(f"{name} f 644 " for name in plain), "link l 777 my.key", "script f 755 "])
     assert (await checkout.run("cat", "../file", subfolder="new")).stdout == "edited"
-    found = await run("grep", "-rlaE", f"{secret}|of the library", node.cache)
-    assert found.stdout and not any(secret in Path(path).read_text(errors="replace") for path in found.stdout.splitlines())
+    assert node.files_with("of the library") and not node.files_with(secret)
 
 
 async def test_keeps_what_the_command_made_and_undoes_its_edits(checkout: Checkout) -> None:

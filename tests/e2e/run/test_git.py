@@ -7,7 +7,6 @@ import pytest
 
 from lab.machine import add_programs
 from lab.node import Node
-from lab.processes import run
 from lab.runners import OWN_FAILURE, Checkout, notices
 from lab.settings import BINARY, CLIENTS
 
@@ -210,7 +209,7 @@ async def test_the_folder_of_init_is_never_sent(checkout: Checkout, node: Node, 
     ended = await checkout.shell("test ! -e ops/keys; git cat-file --batch-all-objects --batch-check; git diff --exit-code")
     assert not any(blob in ended.stdout for blob in secrets.values())
     assert ("ops/keys/ is not sent" in ended.stderr) == (state != "removed")
-    await run("grep", "-rqF", "--", key, node.cache, code=1)
+    assert not node.files_with(key)
 
 
 async def test_untracked_files_are_named_when_they_are_first_sent(checkout: Checkout) -> None:
