@@ -24,7 +24,7 @@ const GROUPS: [&str; 9] = [
 ];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 72] = [
+const LAYERS: [(&str, u8); 73] = [
     ("bbb-crypto", 0),
     ("bbb-dyn-async", 0),
     ("bbb-digest", 1),
@@ -80,6 +80,7 @@ const LAYERS: [(&str, u8); 72] = [
     ("bbb-worker", 7),
     ("bbb-input-layer", 8),
     ("bbb-registry", 8),
+    ("bbb-runners", 8),
     ("bbb-tool-caches", 8),
     ("bbb-images", 9),
     ("bbb-node-rpc", 9),

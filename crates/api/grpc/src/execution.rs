@@ -47,7 +47,7 @@ use bbb_reapi::{
 use bbb_scheduler::{Absence, Dispatch, End, OperationState, Progress, Stage, Watch};
 use bbb_tracker::{TrackedExecution, Tracker};
 use futures::{StreamExt as _, TryStreamExt as _, future, stream, stream::BoxStream};
-use tokio::{sync::mpsc, time};
+use tokio::time;
 use tonic::{Request, Response, Status};
 
 use self::{
@@ -91,7 +91,6 @@ pub struct Execution {
     reuse: Option<Arc<Reuse>>,
     cache: Arc<dyn CacheStateSource>,
     running_calls: OpenCalls,
-    saving_calls: Option<mpsc::Sender<SavingCall>>,
 }
 
 type Operations = BoxStream<'static, Result<Operation, Status>>;
@@ -110,7 +109,6 @@ impl Execution {
             reuse: None,
             cache: Arc::new(CacheState::default()),
             running_calls: OpenCalls::default(),
-            saving_calls: None,
         }
     }
 
@@ -144,12 +142,6 @@ impl Execution {
     #[must_use]
     pub fn with_running_calls(self, running_calls: OpenCalls) -> Self {
         Self { running_calls, ..self }
-    }
-
-    /// Sends each call that has made a shared save to `saving_calls`, unless that is full.
-    #[must_use]
-    pub fn with_saving_calls(self, saving_calls: mpsc::Sender<SavingCall>) -> Self {
-        Self { saving_calls: Some(saving_calls), ..self }
     }
 
     /// Converts into a tonic server.
@@ -274,9 +266,6 @@ fn updates(
             stream_state.completion.outputs.take_if(|_| state.stage.is_completed())
         {
             outputs.record_finished();
-        }
-        if let Some(save) = stream_state.completion.save.take_if(|_| state.stage.is_completed()) {
-            save.report_if_passed(&state.stage);
         }
         stream_state.next =
             if state.stage.is_completed() { NextUpdate::End } else { NextUpdate::Changed };

@@ -37,7 +37,7 @@ mod usage;
 pub use path::Target;
 pub use range::ByteRange;
 pub use server::ToolCaches;
-pub use settings::{PendingBlobs, Settings};
+pub use settings::{PendingBlobs, SaveList, Settings};
 pub use setup::Setup;
 pub use tool::Tool;
 pub use tools::TOOLS;

@@ -29,6 +29,14 @@ pub struct Settings {
     pub client_results: bool,
     /// Records usage in the table `tool_caches`.
     pub recorder: Recorder,
+    /// Learns of each shared save of `run`.
+    pub saves: Arc<dyn SaveList>,
+}
+
+/// The saves of `run` that are to have spare runners.
+pub trait SaveList: Send + Sync + std::fmt::Debug {
+    /// Adds the save that the call with `action` has made. It replaces that of the same `series`.
+    fn add(&self, instance: &InstanceName, action: Digest, series: u64);
 }
 
 /// The blobs that other nodes have acknowledged and not yet written to the bucket.

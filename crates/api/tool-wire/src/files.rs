@@ -30,6 +30,19 @@ pub struct SavedTree<P> {
     /// What a worker has noted about a save of `run`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
+    /// Set by the worker that reports a save of `run`. It is never stored with the entry, because
+    /// the action leads to the files of the call.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub call: Option<SavingCall>,
+}
+
+/// The call that has made a save of `run`, from which the cluster has spares prepared.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct SavingCall {
+    /// The digest of its action.
+    pub action: WireDigest,
+    /// Equal for the calls whose spares replace each other.
+    pub series: u64,
 }
 
 /// The request body of `POST restore`.

@@ -1,5 +1,5 @@
 //! The properties of a *call*: an action of the subcommand `run`, whose command runs in a *runner*.
-//! The calls of one *job* share a runner, which passes only its caches on to the next job.
+//! The calls of one *job* share a runner, which passes little on to the next job.
 
 /// The property that makes an action a call. Its value names the caller's repository.
 pub const REPOSITORY: &str = "bbb-run";
@@ -13,7 +13,7 @@ pub const PREVIOUS_CALL: &str = "bbb-run-previous";
 /// See [`CallOptions::is_fresh`].
 pub const FRESH: &str = "bbb-run-fresh";
 
-/// See [`CallOptions::keeps_edits`].
+/// See [`CallOptions::is_of_ci`].
 pub const KEEPS_EDITS: &str = "bbb-run-keeps-edits";
 
 /// See [`CallOptions::kept_paths`]. Each is on a line.
@@ -71,11 +71,12 @@ pub struct CallOptions {
     pub previous_call: Option<String>,
     /// Whether the call replaces its job's runner with a new one.
     pub is_fresh: bool,
-    /// Whether the edits that the job's earlier commands have made to sent files stay.
-    pub keeps_edits: bool,
-    /// The absolute paths that the job takes over from an earlier one, beside the usual caches.
+    /// Whether the call is a step of a CI job. It then needs the runner of the job's earlier steps,
+    /// and their edits of the sent files stay.
+    pub is_of_ci: bool,
+    /// The absolute paths that the job takes over from an earlier one, beside what all inherit.
     pub kept_paths: Vec<String>,
-    /// Whether the runner's caches are stored for new runners, if the command passes.
+    /// Whether what the job passes on is stored for new runners, if the command passes.
     pub saves: bool,
     /// The shell command that warms a spare runner of that save.
     pub warm_command: Option<String>,
@@ -92,7 +93,7 @@ impl CallOptions {
             job: find(JOB).unwrap_or_default(),
             previous_call: find(PREVIOUS_CALL),
             is_fresh: find(FRESH).is_some(),
-            keeps_edits: find(KEEPS_EDITS).is_some(),
+            is_of_ci: find(KEEPS_EDITS).is_some(),
             kept_paths: find(KEPT_PATHS).unwrap_or_default().lines().map(str::to_owned).collect(),
             saves: find(SAVE).is_some(),
             warm_command: find(WARM),

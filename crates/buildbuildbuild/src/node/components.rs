@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc};
 
 use anyhow::Context as _;
 use bbb_assets::Assets;
-use bbb_grpc::execution::{Reruns, SavingCall};
+use bbb_grpc::execution::Reruns;
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_node_rpc::Fitness;
@@ -58,7 +58,7 @@ pub(super) struct Components {
     explainer: Explainer,
     assets: Assets,
     /// Takes the calls of `run` whose saves get spare runners.
-    saving_calls: tokio::sync::mpsc::Sender<SavingCall>,
+    saves: Arc<dyn bbb_tool_caches::SaveList>,
 }
 
 impl Components {
@@ -91,7 +91,7 @@ impl Components {
             .context("cannot use the folder for the list of saves (--cache_dir)")?;
         let reruns = reruns(settings, stores, &scheduler, &instances);
         Ok(Self {
-            saving_calls: spares::start(store, scheduler.clone(), reruns, &groups.recording),
+            saves: spares::start(store, scheduler.clone(), reruns, &groups.recording),
             coordinator: Arc::new(coordinator(
                 name,
                 stores,
@@ -139,7 +139,7 @@ impl Components {
             telemetry: &self.telemetry,
             logs: &self.logs,
             assets: &self.assets,
-            saving_calls: &self.saving_calls,
+            saves: &self.saves,
             images: &self.images,
             build_events: &self.build_events,
             explainer: &self.explainer,

@@ -17,7 +17,7 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use bbb_access::LOCAL_RUNNER_TOKEN;
 use bbb_build_events::proto::OrderedEvent;
-use bbb_client::FolderCache;
+use bbb_client::RemoteCas;
 use bbb_digest::InstanceName;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
@@ -26,9 +26,9 @@ use bbb_reapi::{
     proto::bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
 };
 use bbb_rows::CALL_ID_HEADER;
+use bbb_runners::{ClusterProxy, OnBuild, SaveEntries};
 use bbb_sync::Budget;
 use bbb_telemetry::HAS_SECRETS_HEADER;
-use bbb_worker::{ClusterProxy, OnBuild, SaveStore};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -208,12 +208,9 @@ impl ClusterProxy for RunnerProxy {
         Ok(bbb_assets::closed_ranges(members.into_iter().chain(addresses::of_host()?)))
     }
 
-    fn saves(&self, token: &str, instance: &InstanceName) -> Arc<dyn SaveStore> {
-        // On the shared connection, a transfer would delay stdin and the checks of callers.
-        let channel = (self.connect)().unwrap_or_else(|_| self.own_channel.clone());
+    fn saves(&self, token: &str, instance: &InstanceName) -> Arc<dyn SaveEntries> {
         let headers = HeaderMap::from_iter(bearer(token).map(|value| (AUTHORIZATION, value)));
-        let cache = FolderCache::new(channel, headers, instance.clone());
-        Arc::new(CallerSaves::new(cache, self.tasks.stop()))
+        Arc::new(CallerSaves(RemoteCas::over(self.own_channel.clone(), headers, instance.clone())))
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) struct ServiceDependencies<'a> {
     pub(crate) telemetry: &'a Arc<Telemetry>,
     pub(crate) logs: &'a NodeLogs,
     pub(crate) assets: &'a Assets,
-    pub(crate) saving_calls: &'a tokio::sync::mpsc::Sender<bbb_grpc::execution::SavingCall>,
+    pub(crate) saves: &'a Arc<dyn bbb_tool_caches::SaveList>,
     pub(crate) images: &'a NodeImages,
     pub(crate) build_events: &'a BuildEvents,
     pub(crate) explainer: &'a bbb_misses::Explainer,
@@ -181,7 +181,6 @@ impl ServiceDependencies<'_> {
                     .with_builds(self.build_events.ingest.clone())
                     .with_reuse(reuse)
                     .with_running_calls(calls.of_clients.clone())
-                    .with_saving_calls(self.saving_calls.clone())
                     .with_cache_state(Arc::clone(self.distrust) as _)
                     .into_server(),
             )

@@ -1,8 +1,8 @@
 //! Keeps a spare runner of each recent shared save on each idle worker.
 //!
-//! The accepting node adds a call that has saved to a list in the bucket or in `--cache_dir`. The
-//! leader reads that list, and sends the workers one call for each spare that they lack. The list
-//! is only a hint, because a worker checks that the latest save is of that call.
+//! The node to which a worker reports a save adds its call to a list in the bucket or in
+//! `--cache_dir`. The leader reads that list, and sends the workers one call for each spare that
+//! they lack. The list is only a hint, because a worker checks that the latest save is of that call.
 
 mod list;
 
@@ -13,10 +13,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_platform::names::WORKER;
 use bbb_scheduler::{Absence, SPARE, Snapshot, Stage, Watch, WorkerState};
 use object_store::ObjectStore;
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 pub(super) use self::list::FOLDER;
 use self::list::SaveList;
@@ -57,12 +54,12 @@ pub(super) fn start(
     scheduler: SchedulerHandle,
     reruns: Reruns,
     tasks: &TaskGroup,
-) -> mpsc::Sender<SavingCall> {
+) -> Arc<dyn bbb_tool_caches::SaveList> {
     let saving_calls = list::spawn_writer(Arc::clone(&store), tasks);
     let list = SaveList::new(store);
     let keeper = SpareKeeper { scheduler, reruns, list, attempts: HashMap::new() };
     tasks.spawn_until_stop("spares", keeper.run());
-    saving_calls
+    Arc::new(saving_calls)
 }
 
 impl SpareKeeper {

@@ -13,12 +13,12 @@ use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerSettings, LayerStager};
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
+use bbb_runners::{ClusterProxy, Runners};
 use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
 use bbb_worker::{
-    CallDrain, ClusterProxy, Coordinator, Executor, HostTools, LocalExecutor, RetryTerminated,
-    Slots,
+    CallDrain, Coordinator, Executor, HostTools, LocalExecutor, RetryTerminated, Slots,
 };
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
@@ -132,7 +132,8 @@ pub(super) async fn start_executor(
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
         .context("cannot create a folder for staged trees (--cache_dir); check its permissions and free space")?;
     if features.mode == Mode::Namespaces {
-        local = local.with_runners(disk.external_entries(), cluster.proxy, &groups.cleaning);
+        let (store, proxy) = (disk.external_entries(), cluster.proxy);
+        local = local.with_runners(|parts| Runners::start(parts, store, proxy, &groups.cleaning));
         offer.platform = offer.platform.with([bbb_platform::run::RUNNERS, bbb_platform::run::JOBS]);
     }
     let staging_choice = local.staging_choice().clone();

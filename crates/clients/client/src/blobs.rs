@@ -94,7 +94,7 @@ impl RemoteCas {
     }
 
     /// Posts JSON to a route of a tool's cache, and returns the response's body.
-    pub(crate) async fn post(
+    pub async fn post(
         &self,
         tool: &str,
         route: &str,

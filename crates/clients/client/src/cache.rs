@@ -4,9 +4,7 @@
 //! are stored as a REAPI directory tree instead of an archive, so only changed files are
 //! transferred.
 
-mod attributes;
 mod contents;
-mod folders;
 mod import;
 mod paths;
 mod restore;
@@ -20,12 +18,12 @@ use std::{
 use anyhow::Context as _;
 use bbb_digest::{Digest, InstanceName};
 use bbb_platform::decimal::format_bytes;
+use bbb_store::attributes;
 use bbb_tool_wire::{
     WireDigest,
     files::{RestoreRequest, RestoreResponse, TOOL},
 };
 
-pub use self::folders::{FolderCache, SavedFolder};
 use self::{
     paths::SavedPaths,
     restore::{PartlyWritten, RestorePlan},
@@ -234,6 +232,7 @@ fn record_of(key: String, paths: SavedPaths, scan: &TreeScan, attributes: Digest
         paths,
         content_bytes: scan.content_bytes,
         description: None,
+        call: None,
     }
 }
 

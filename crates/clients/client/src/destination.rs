@@ -3,14 +3,14 @@
 
 use std::{
     collections::HashMap,
-    fs::{File, Permissions},
+    fs::Permissions,
     io,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
-    time::SystemTime,
 };
 
 use anyhow::Context as _;
+pub(crate) use bbb_store::attributes::ModeAndMtime;
 use tempfile::NamedTempFile;
 
 /// A file to replace. A symbolic link at its path is replaced and not followed; a folder there is
@@ -20,13 +20,6 @@ pub(crate) struct Destination {
     pub(crate) path: PathBuf,
     /// With `None`, the file gets the default mode and the current time.
     pub(crate) mode_and_mtime: Option<ModeAndMtime>,
-}
-
-/// The permission bits and the modification time of a file or folder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ModeAndMtime {
-    pub(crate) mode: u32,
-    pub(crate) modified: SystemTime,
 }
 
 impl Destination {
@@ -50,13 +43,6 @@ impl Destination {
             mode_and_mtime.apply(file.as_file()).with_context(|| cannot_write(&self.path))?;
         }
         file.persist(&self.path).map(drop).with_context(|| cannot_write(&self.path))
-    }
-}
-
-impl ModeAndMtime {
-    pub(crate) fn apply(self, file: &File) -> io::Result<()> {
-        file.set_modified(self.modified)?;
-        file.set_permissions(Permissions::from_mode(self.mode))
     }
 }
 

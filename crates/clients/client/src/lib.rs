@@ -51,13 +51,13 @@ use std::io::{self, Write as _};
 
 pub use bazel_lines::BazelLines;
 pub use bazelrc::{BazelOptions, read_bazelrc};
-pub use cache::{FolderCache, SavedFolder};
 pub use completions::CompletionsArgs;
 pub use connection::{Connection, RenewedCredential};
 pub use invitation::Invitation;
 pub use kernel::{boot_id, sysctl};
 pub use remote_cas::{LocalBlob, RemoteCas};
 pub use replay::{ImageCommand, ImageRunner};
+pub use retry::is_denied;
 pub use run::{any_git_listing, record::record_usage_error};
 pub use server::{CLUSTER_FOLDER, DEFAULT_PORT, ServerArgs};
 pub use tls::{TlsArgs, pem};

@@ -39,6 +39,15 @@ impl RemoteCas {
         Self { connection, instance }
     }
 
+    /// Makes its calls on a channel that another part of the program has opened.
+    pub fn over(
+        channel: tonic::transport::Channel,
+        headers: http::HeaderMap,
+        instance: InstanceName,
+    ) -> Self {
+        Self { connection: Connection::over(channel, headers), instance }
+    }
+
     /// Streams a part of a blob, not verified. An interrupted stream resumes at its offset.
     ///
     /// # Errors

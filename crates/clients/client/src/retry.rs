@@ -168,7 +168,7 @@ impl ByteCounter {
 }
 
 /// Whether the server refused because the caller lacks a permission.
-pub(crate) fn is_denied(error: &anyhow::Error) -> bool {
+pub fn is_denied(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref(), Some(CallError::Denied(_)))
 }
 

@@ -125,7 +125,7 @@ impl Cas for LeasedBlobs {
                 ));
             }
         };
-        if digest.size_bytes() <= MAX_INLINE_OUTPUT_BYTES {
+        if digest.size_bytes() <= MAX_INLINE_OUTPUT_BYTES && self.lease.caller.is_none() {
             return self.put_small(digest, read_small(&output, digest).await?).await;
         }
         self.transfers.upload(&self.lease, digest, output).await?;
@@ -146,6 +146,10 @@ impl Cas for LeasedBlobs {
 #[dyn_async]
 impl ChunkSource for LeasedBlobs {
     async fn chunks(&self, blob: Digest) -> Option<Vec<Digest>> {
+        // The node answers only about the inputs of a task that the worker has.
+        if self.lease.caller.is_some() {
+            return None;
+        }
         self.transfers.chunks(&self.lease, blob).await
     }
 

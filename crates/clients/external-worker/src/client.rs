@@ -11,7 +11,6 @@ use std::{
 };
 
 use bbb_client::{Connection, RemoteCas, RenewedCredential, WorkerServer};
-use bbb_digest::InstanceName;
 use bbb_reapi::TICKET_HEADER;
 use bbb_scheduler::OperationId;
 use bbb_sync::{Backoff, lock};
@@ -20,13 +19,13 @@ use bbb_work_wire::{
     read,
 };
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, header::AUTHORIZATION};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, sleep, timeout},
 };
 
-use crate::{findings::Findings, inline_outputs::InlineOutputs};
+use crate::{findings::Findings, inline_outputs::InlineOutputs, transfers::LeaseKey};
 
 /// How long a question (a request to the node over the stream) is retried. By then the scheduler
 /// has given the task to another worker.
@@ -186,14 +185,10 @@ impl ClusterClient {
         }
     }
 
-    /// A client of the cluster's CAS that sends the ticket of `operation`.
-    pub(crate) fn cas(
-        self: &Arc<Self>,
-        operation: OperationId,
-        instance: InstanceName,
-    ) -> RemoteCas {
-        let credential = LeaseCredential { cluster: Arc::clone(self), operation };
-        RemoteCas::new(self.connection.clone(), Arc::new(credential), instance)
+    /// A client of the cluster's CAS that sends the credential of `lease`.
+    pub(crate) fn cas(self: &Arc<Self>, lease: &LeaseKey) -> RemoteCas {
+        let credential = LeaseCredential { cluster: Arc::clone(self), lease: lease.clone() };
+        RemoteCas::new(self.connection.clone(), Arc::new(credential), lease.instance.clone())
     }
 }
 
@@ -201,14 +196,17 @@ impl ClusterClient {
 #[derive(Debug)]
 struct LeaseCredential {
     cluster: Arc<ClusterClient>,
-    operation: OperationId,
+    lease: LeaseKey,
 }
 
 impl RenewedCredential for LeaseCredential {
     fn headers(&self) -> HeaderMap {
+        let LeaseKey { operation, caller, .. } = &self.lease;
+        if let Some(caller) = caller {
+            return HeaderMap::from_iter([(AUTHORIZATION, caller.clone())]);
+        }
         let mut headers = self.cluster.headers.borrow().clone();
-        if let Some(Ok(ticket)) = self.cluster.with_task(self.operation, |task| task.ticket.parse())
-        {
+        if let Some(Ok(ticket)) = self.cluster.with_task(*operation, |task| task.ticket.parse()) {
             headers.insert(TICKET_HEADER, ticket);
         }
         headers

@@ -16,6 +16,7 @@ use bbb_worker::{
     Coordinator, Error, ExecutionFacts, FinishedExecution, LiveLogs, PersistentExecution,
     UploadState,
 };
+use http::HeaderValue;
 
 use crate::{
     blobs::{Fetches, LeasedBlobs},
@@ -54,24 +55,7 @@ impl RemoteCoordinator {
         }
     }
 
-    fn blobs(&self, task: &Task) -> Arc<LeasedBlobs> {
-        let instance = task.submission.key.instance.clone();
-        Arc::new(LeasedBlobs {
-            cluster: Arc::clone(&self.cluster),
-            local: self.disk.cas(&instance),
-            files: self.disk.local_files(&instance),
-            lease: LeaseKey { operation: task.operation, instance },
-            transfers: Arc::clone(&self.transfers),
-            fetches: Arc::clone(&self.fetches),
-            chunk_origins: Arc::clone(&self.chunk_origins),
-        })
-    }
-}
-
-#[dyn_async]
-impl Coordinator for RemoteCoordinator {
-    fn stores(&self, task: &Task) -> Stores {
-        let cas = self.blobs(task);
+    fn stores_over(&self, cas: Arc<LeasedBlobs>) -> Stores {
         let trees =
             Trees::new(cas.lease.instance.clone(), Arc::clone(&cas) as _, Arc::clone(&self.trees));
         Stores {
@@ -82,8 +66,35 @@ impl Coordinator for RemoteCoordinator {
         }
     }
 
+    fn blobs(&self, task: &Task, caller: Option<HeaderValue>) -> Arc<LeasedBlobs> {
+        let instance = task.submission.key.instance.clone();
+        Arc::new(LeasedBlobs {
+            cluster: Arc::clone(&self.cluster),
+            local: self.disk.cas(&instance),
+            files: self.disk.local_files(&instance),
+            lease: LeaseKey { operation: task.operation, instance, caller },
+            transfers: Arc::clone(&self.transfers),
+            fetches: Arc::clone(&self.fetches),
+            chunk_origins: Arc::clone(&self.chunk_origins),
+        })
+    }
+}
+
+#[dyn_async]
+impl Coordinator for RemoteCoordinator {
+    fn stores(&self, task: &Task) -> Stores {
+        self.stores_over(self.blobs(task, None))
+    }
+
+    fn stores_of_caller(&self, task: &Task) -> Stores {
+        let token = task.submission.kind.grant().map(|grant| format!("Bearer {}", grant.token));
+        let mut caller = token.and_then(|token| HeaderValue::try_from(token).ok());
+        caller.iter_mut().for_each(|caller| caller.set_sensitive(true));
+        self.stores_over(self.blobs(task, caller))
+    }
+
     fn local_files(&self, task: &Task) -> Option<Arc<dyn LocalFiles>> {
-        Some(self.blobs(task))
+        Some(self.blobs(task, None))
     }
 
     /// Always `None`, because an external worker may not read the action cache.

@@ -14,6 +14,7 @@ use bbb_store::{Content, Error, Result};
 use bbb_work_wire::proto::{ChunksQuestion, answer::Answer, question::Question};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
+use http::HeaderValue;
 use tokio::{sync::Semaphore, time::timeout};
 
 use self::batches::{ReadBatchKey, WriteBatchKey};
@@ -33,11 +34,13 @@ const CHUNKS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct LeaseKey {
     pub(crate) operation: OperationId,
     pub(crate) instance: InstanceName,
+    /// The credential of the caller of `run`, if that replaces the ticket.
+    pub(crate) caller: Option<HeaderValue>,
 }
 
 impl LeaseKey {
     fn cas(&self, cluster: &Arc<ClusterClient>) -> RemoteCas {
-        cluster.cas(self.operation, self.instance.clone())
+        cluster.cas(self)
     }
 }
 

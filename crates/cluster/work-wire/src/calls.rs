@@ -5,7 +5,7 @@
 
 use std::{fmt, mem};
 
-use bbb_scheduler::{CallGrant, SubmissionKind};
+use bbb_scheduler::{CallGrant, Owner, SPARE, SubmissionKind};
 
 use crate::proto;
 
@@ -18,6 +18,7 @@ pub(crate) fn put_kind(kind: &SubmissionKind, message: &mut proto::Submission) {
     let Some(grant) = kind.grant() else { return };
     let CallGrant { owner, runner_key, job_key, checkout, token, has_internet } =
         CallGrant::clone(grant);
+    let owner = if let Owner::Caller(hash) = owner { hash } else { SPARE.to_owned() };
     let secret = |name: &str, value| proto::Secret { name: name.to_owned(), value };
     message.secrets.extend([secret(OWNER_SECRET, owner), secret(TOKEN_SECRET, token)]);
     message.inputs = vec![proto::InputPart { key: runner_key, bytes: 0 }];
@@ -33,6 +34,7 @@ pub(crate) fn take_kind(message: &mut proto::Submission) -> SubmissionKind {
     let Some((owner, token)) = take(OWNER_SECRET).zip(take(TOKEN_SECRET)) else {
         return SubmissionKind::Action;
     };
+    let owner = if owner == SPARE { Owner::Spare } else { Owner::Caller(owner) };
     let runner_key = mem::take(&mut message.inputs).first().map_or(0, |part| part.key);
     let proto::Call { job_key, checkout, has_internet } = message.call.take().unwrap_or_default();
     SubmissionKind::Call(
@@ -57,7 +59,7 @@ mod tests {
 
     fn call(job_key: u64, checkout: &str) -> Submission {
         let grant = CallGrant {
-            owner: "abc".into(),
+            owner: Owner::Caller("abc".into()),
             runner_key: 7,
             job_key,
             checkout: checkout.into(),

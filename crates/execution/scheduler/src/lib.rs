@@ -49,7 +49,9 @@ pub use protocol::{
     FromWorker, HeldTask, HeldTaskState, Lease, MAX_AWAITING_IMAGE, MAX_SLOTS, MAX_WARM_TASKS,
     Outcome, ProbeResult, Progress, Staged, Taken, Task, ToWorker, WorkerOffer, is_external,
 };
-pub use runners::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, RunnerState, SPARE, SubmissionKind};
+pub use runners::{
+    CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, Owner, RunnerState, SPARE, SubmissionKind,
+};
 pub use secrets::Secrets;
 pub use types::{
     ActionKey, Demand, IMAGE_PART_BYTES, InputPart, KnownOperation, LayerUse, MAX_INPUT_PARTS,

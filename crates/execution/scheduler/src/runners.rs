@@ -11,8 +11,7 @@ pub const MAX_IDLE_RUNNERS: usize = 16;
 /// The most idle runners of a worker, with those that jobs hold.
 pub const MAX_RUNNERS: usize = 128;
 
-/// The [`CallGrant::owner`] and the identity of a call by which the cluster prepares a *spare*: a
-/// runner that has a save's caches, and waits for a job.
+/// The identity of a call that prepares a spare.
 pub const SPARE: &str = "spare";
 
 /// Even a worker with one slot serves this many calls at once.
@@ -34,10 +33,8 @@ pub enum SubmissionKind {
 /// The proof that the accepting node has checked the caller's permission for a call.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct CallGrant {
-    /// A hash, in hexadecimal digits, of the identity, its rights and restrictions, the instance,
-    /// the repository, the image and the trust epoch. Calls with different owners never share a
-    /// runner.
-    pub owner: String,
+    /// Calls with different owners never share a runner.
+    pub owner: Owner,
     /// A short hash of the owner and the secrets. It is equal for the calls of different jobs that
     /// may take over each other's runner.
     pub runner_key: u64,
@@ -53,6 +50,16 @@ pub struct CallGrant {
     /// [`Restrictions::no_network`](crate::Restrictions::no_network), so a program that drops it
     /// gives no network.
     pub has_internet: bool,
+}
+
+/// Whom a runner serves.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Owner {
+    /// A hash, in hexadecimal digits, of the identity, its rights and restrictions, the instance,
+    /// the repository, the image and the trust epoch.
+    Caller(String),
+    /// Nobody yet: it is a *spare*, which has the files of a save and waits for a job.
+    Spare,
 }
 
 /// A runner at one moment.
@@ -95,11 +102,17 @@ impl fmt::Debug for CallGrant {
     }
 }
 
+impl Default for Owner {
+    fn default() -> Self {
+        Self::Caller(String::new())
+    }
+}
+
 impl CallGrant {
-    /// Whether the call prepares a [spare](SPARE). Its action is that of the call which has made
+    /// Whether the call prepares a [spare](Owner::Spare). Its action is that of the call which has made
     /// the save, and that action's command must not run.
     pub fn is_spare(&self) -> bool {
-        self.owner == SPARE
+        self.owner == Owner::Spare
     }
 }
 

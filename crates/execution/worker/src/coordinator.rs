@@ -20,7 +20,13 @@ pub trait Coordinator: Send + Sync + 'static {
     /// blobs and trees.
     fn stores(&self, task: &Task) -> Stores;
 
-    /// The files of those blobs, if inputs may be links to them. They must be on the file system of
+    /// The stores of the caller of a call of `run`, who may reach more than the inputs of `task`,
+    /// and does so after its lease too.
+    fn stores_of_caller(&self, task: &Task) -> Stores {
+        self.stores(task)
+    }
+
+    /// The files of the inputs, if inputs may be links to them. They must be on the file system of
     /// the worker's folder.
     fn local_files(&self, task: &Task) -> Option<Arc<dyn LocalFiles>>;
 

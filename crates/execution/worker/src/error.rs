@@ -81,7 +81,7 @@ impl Error {
     }
 
     /// Converts a storage error that occurred during the operation `what`.
-    pub(crate) fn storage(what: impl Into<String>, error: bbb_store::Error) -> Self {
+    pub fn storage(what: impl Into<String>, error: bbb_store::Error) -> Self {
         match error {
             bbb_store::Error::Missing(digest) => Self::Missing(vec![digest]),
             error => Self::fault(what, error),
@@ -100,7 +100,7 @@ impl Error {
     }
 
     /// The message without the step that has failed, for a sentence that names that step itself.
-    pub(crate) fn cause(&self) -> String {
+    pub fn cause(&self) -> String {
         with_causes(error::Error::source(self).unwrap_or(self))
     }
 
@@ -142,7 +142,7 @@ pub(crate) fn refusal(status: rpc::Status) -> Outcome {
 }
 
 /// Fails if `work` takes longer than `limit`.
-pub(crate) async fn within<T>(
+pub async fn within<T>(
     phase: &'static str,
     limit: Duration,
     work: impl Future<Output = Result<T, Error>>,
@@ -156,7 +156,7 @@ pub(crate) async fn within<T>(
 /// Runs `work` on a blocking thread. Use it for anything longer than half a millisecond.
 ///
 /// Dropping the future does not stop `work`, so it must own a reference to its folder.
-pub(crate) async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
@@ -167,7 +167,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Like [`blocking`], for work whose every error is a fault of the worker in doing `what`.
-pub(crate) async fn blocking_io<T: Send + 'static, E: error::Error + Send + Sync + 'static>(
+pub async fn blocking_io<T: Send + 'static, E: error::Error + Send + Sync + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Error> {

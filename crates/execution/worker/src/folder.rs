@@ -5,6 +5,7 @@ pub(crate) mod block_groups;
 pub(crate) mod cleanup;
 pub(crate) mod free_space;
 pub(crate) mod inheritance;
+mod lasting;
 pub(crate) mod parts;
 pub(crate) mod reclaim;
 pub(crate) mod scratch;

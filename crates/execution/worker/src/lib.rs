@@ -9,8 +9,8 @@
 //! Two optional *shortcuts* save work. A *persistent worker* keeps a compiler running, and *reuse*
 //! serves an earlier result if nothing that its command read has changed.
 //!
-//! A *call* of the subcommand `run` is a task too, but its command runs in a *runner*, which keeps
-//! files and processes for the next call. Nothing below applies to it but the deadlines.
+//! A *call* of the subcommand `run` is a task too, but a [`CallRunner`] runs its command. Nothing
+//! below applies to it but the deadlines.
 //!
 //! Guarantees:
 //! - A command sees exactly its inputs and environment, and changes to its inputs affect nothing
@@ -37,6 +37,27 @@ mod settings;
 mod sigterm;
 mod slots;
 mod stage;
+pub mod untrusted;
+
+/// What a [`CallRunner`] needs to keep sandboxes and folders of its own on a worker.
+pub mod parts {
+    pub use crate::{
+        error::{blocking, blocking_io, within},
+        folder::{
+            cleanup::SharedFolder,
+            parts::FolderPart,
+            scratch::{BLOCK_BYTES, DiskExcess, MonitoredAction, measure},
+        },
+        outcome::upload::OutputBlobs,
+        run::{
+            SANDBOX_GRACE,
+            idle_memory::{IdlePool, Need, PoolUsage, Worth},
+            killed,
+            sandbox_config::action_limits,
+        },
+        stage::damage_check::DiskDamageCheck,
+    };
+}
 
 pub use bbb_staging::{StagingChoice, StagingMethod};
 pub use coordinator::{
@@ -47,13 +68,13 @@ pub use executor::{Executor, TaskReporter, TaskUpdate};
 pub use folder::inheritance::stop_inheritance;
 pub use load::LoadedAction;
 pub use local::LocalExecutor;
+pub use local::calls::{CallRunner, EndedCall, StagedCall, WorkerParts};
 pub use member::{BackgroundHistory, NodeCoordinator, ResultWriter, ToolChecks};
 pub use note::Note;
 pub use run::host_tools::{HostTools, host_tools};
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
-pub use run::runners::{ClusterProxy, OnBuild, SaveStore, StoredSave};
 pub use run::{CommandRunner, FinishedCommand, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;

@@ -176,7 +176,7 @@ impl LoadedAction {
     }
 
     /// The scope of the action's client; empty for none.
-    pub(crate) fn scope(&self) -> &str {
+    pub fn scope(&self) -> &str {
         self.task.submission.key.restrictions.scope.as_deref().unwrap_or_default()
     }
 

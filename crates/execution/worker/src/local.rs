@@ -6,7 +6,7 @@
 //! 3. Wait for a slot, and have a [`CommandRunner`] run the command ([`FinishedCommand`]).
 //! 4. Store the outputs and the result ([`Outcome`]).
 
-mod calls;
+pub(crate) mod calls;
 
 use std::{fmt, io, path::Path, sync::Arc};
 
@@ -40,7 +40,6 @@ use crate::{
         devices::{DeviceGrant, Devices},
         input_layer,
         persistent::{PersistentRunner, PersistentWorkers},
-        runners::Runners,
         sandbox_cache::SandboxCaches,
         sandbox_config::{self, check_input_root},
     },
@@ -75,7 +74,7 @@ pub struct LocalExecutor<S = InputStager, R = PersistentRunner> {
     /// The exec roots of finished actions that are kept for debugging.
     kept_roots: Option<Arc<KeptRoots>>,
     /// The runners of the subcommand `run`.
-    runners: Option<Arc<Runners>>,
+    runners: Option<Arc<dyn calls::CallRunner>>,
 }
 
 impl LocalExecutor {

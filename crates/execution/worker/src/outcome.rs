@@ -18,7 +18,7 @@ mod facts;
 pub(crate) mod kept_roots;
 mod reports;
 pub(crate) mod times;
-mod upload;
+pub(crate) mod upload;
 pub(crate) mod usage;
 
 use std::{path::PathBuf, sync::Arc, time::SystemTime};

@@ -6,7 +6,6 @@ pub(crate) mod idle_memory;
 pub(crate) mod input_layer;
 pub(crate) mod persistent;
 mod root_mount;
-pub(crate) mod runners;
 pub(crate) mod sandbox_cache;
 pub(crate) mod sandbox_config;
 pub(crate) mod shortage;
@@ -49,7 +48,7 @@ use crate::{
 };
 
 /// Extra time for sandbox setup and teardown beyond the command's timeout.
-pub(crate) const SANDBOX_GRACE: Duration = Duration::from_secs(60);
+pub const SANDBOX_GRACE: Duration = Duration::from_secs(60);
 
 /// Stdout and stderr may each take 1/N of the store, and at most this many bytes.
 const STREAM_SHARE: u64 = 4;
@@ -80,7 +79,7 @@ pub struct FinishedCommand {
     /// Whether one of its writes may have failed for lack of space.
     pub(crate) met_full_disk: bool,
     /// Why its exit code is no verdict, although its output is delivered. Only a call has this.
-    pub(crate) own_failure: Option<String>,
+    pub own_failure: Option<String>,
     /// Set if a persistent worker ran the command.
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
@@ -259,7 +258,7 @@ impl PreparedAction {
     }
 
     /// Set if the sandbox has killed the command for what it printed.
-    fn log_excess(&self, exit: &Exit, limits: Limits) -> Option<DiskExcess> {
+    pub fn log_excess(&self, exit: &Exit, limits: Limits) -> Option<DiskExcess> {
         let limit_bytes = limits.stream_bytes?;
         let is_full = |stream: PathBuf| stream.metadata().is_ok_and(|it| it.len() >= limit_bytes);
         (exit.status == Status::Signaled(Signal::XFSZ.as_raw())
@@ -286,7 +285,7 @@ impl PreparedAction {
 }
 
 /// The exit of a command that the worker has killed.
-pub(crate) fn killed(started: SystemTime) -> Exit {
+pub fn killed(started: SystemTime) -> Exit {
     Exit {
         status: Status::Signaled(Signal::KILL.as_raw()),
         timed_out: false,

@@ -13,6 +13,7 @@
 //! The stores themselves are in `bbb-disk` and `bbb-bucket`; `bbb-tiers` combines them.
 
 mod action_cache;
+pub mod attributes;
 mod backing;
 mod blob;
 mod blocking;

@@ -26,7 +26,6 @@ use super::{
     message,
     platform_headers::PlatformHeaders,
     reuse::{CacheMiss, ReuseMode, input_layer_use},
-    spares::ExpectedSave,
 };
 use crate::{
     context::{instance, request_digest},
@@ -50,8 +49,6 @@ pub(super) struct Completion {
     pub(super) outputs: Option<ExpectedOutputs>,
     /// A line for the response's message.
     pub(super) note: Option<&'static str>,
-    /// The shared save that a call of `run` makes if it passes.
-    pub(super) save: Option<ExpectedSave>,
 }
 
 impl Execution {
@@ -132,21 +129,19 @@ impl Execution {
         let mut outcome =
             self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining, note).await;
         if options.call.is_some() {
-            self.follow_call(&mut outcome, (caller, sent), &loaded, &options);
+            self.follow_call(&mut outcome, (caller, sent), &loaded);
         }
         Ok(outcome)
     }
 
-    /// Has an admitted call of `run` recorded as a build, and its save reported.
+    /// Has an admitted call of `run` recorded as a build.
     fn follow_call(
         &self,
         outcome: &mut AdmissionOutcome,
         (caller, sent): (&Caller, &HeaderMap),
         loaded: &LoadedAction,
-        options: &ActionOptions,
     ) {
-        let AdmissionOutcome::Admitted(submission, pending, completion) = outcome else { return };
-        completion.save = self.expected_save(caller, submission, options);
+        let AdmissionOutcome::Admitted(submission, pending, _) = outcome else { return };
         if let Some((pending, builds)) = pending.as_mut().zip(self.builds.clone()) {
             let call = call_build::start_of(caller, submission, &loaded.command, sent);
             pending.record_as_call(builds, call, &loaded.command);
@@ -190,7 +185,7 @@ impl Execution {
         AdmissionOutcome::Admitted(
             Box::new(submission),
             pending,
-            Box::new(Completion { inlining, outputs, note, save: None }),
+            Box::new(Completion { inlining, outputs, note }),
         )
     }
 

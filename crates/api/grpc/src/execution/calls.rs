@@ -10,7 +10,7 @@ use bbb_platform::{
     names::{ARCH, POOL},
     run::{CHECKOUT_HEADER, CallOptions, REPOSITORY},
 };
-use bbb_scheduler::{CallGrant, Restrictions, Submission, SubmissionKind};
+use bbb_scheduler::{CallGrant, Owner, Restrictions, Submission, SubmissionKind};
 use bbb_store::Error;
 use bbb_telemetry::Client;
 use http::HeaderMap;
@@ -102,7 +102,7 @@ fn runner_keys(
     CallGrant {
         runner_key: with_secrets.short_hash(),
         job_key: job.short_hash().max(1),
-        owner,
+        owner: Owner::Caller(owner),
         has_internet: rights.allows_any(Rights::INTERNET),
         ..CallGrant::default()
     }
@@ -199,7 +199,7 @@ mod tests {
             change(&mut changed);
             owners.push(runner_keys(ann, &changed, &call, None).owner);
         }
-        assert_eq!(std::collections::HashSet::<&String>::from_iter(&owners).len(), owners.len());
+        assert_eq!(std::collections::HashSet::<&Owner>::from_iter(&owners).len(), owners.len());
     }
 
     #[test]

@@ -1,21 +1,17 @@
-//! Notices the calls of `run` that have made a shared save, and builds from such a call the
-//! submission that prepares a spare runner.
+//! Builds from a call that has made a shared save the submission that prepares a spare runner.
 
 use std::{sync::Arc, time::Duration};
 
-use bbb_access::{Caller, Rights};
 use bbb_digest::{Digest, InstanceName};
-use bbb_platform::ActionOptions;
 use bbb_reapi::proto::reapi::ExecuteResponse;
 use bbb_scheduler::{
-    ActionKey, CallGrant, Description, End, Restrictions, SPARE, Share, Stage, Submission,
+    ActionKey, CallGrant, Description, End, Owner, Restrictions, SPARE, Share, Stage, Submission,
     SubmissionKind,
 };
 use prost::Message as _;
-use tokio::sync::mpsc;
 
 use super::{
-    Execution, Reruns,
+    Reruns,
     calls::{Fields, TOKEN_MARGIN},
     loaded::apply_routing_policy,
 };
@@ -23,8 +19,7 @@ use super::{
 /// How long a save's warm command may take.
 const WARM_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// A call that has passed with `--save`, without a scope and without a secret. Its worker may still
-/// be storing the save, or may have refused to.
+/// A call whose worker has stored a shared save.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SavingCall {
     /// The instance of the call.
@@ -33,38 +28,6 @@ pub struct SavingCall {
     pub action: Digest,
     /// Equal for the calls whose saves replace each other.
     pub series: u64,
-}
-
-/// A [`SavingCall`] that has not ended.
-pub(super) struct ExpectedSave(SavingCall, mpsc::Sender<SavingCall>);
-
-impl Execution {
-    pub(super) fn expected_save(
-        &self,
-        caller: &Caller,
-        submission: &Submission,
-        options: &ActionOptions,
-    ) -> Option<ExpectedSave> {
-        let ActionKey { instance, action, restrictions } = &submission.key;
-        let call = options.call.as_ref().filter(|call| call.saves)?;
-        let is_shared = self.gate.policy().rights(caller, instance).allows_any(Rights::UPLOAD)
-            && restrictions.scope.is_none()
-            && options.secret_names.is_empty();
-        let series = Fields::default()
-            .with([instance.as_str(), &call.repository])
-            .with(submission.requirement.iter().flat_map(<[&str; 2]>::from))
-            .short_hash();
-        let call = SavingCall { instance: instance.clone(), action: *action, series };
-        Some(ExpectedSave(call, self.saving_calls.clone().filter(|_| is_shared)?))
-    }
-}
-
-impl ExpectedSave {
-    pub(super) fn report_if_passed(self, stage: &Stage) {
-        if SavingCall::exit_code(stage) == Some(0) {
-            let _full = self.1.try_send(self.0);
-        }
-    }
 }
 
 impl SavingCall {
@@ -86,7 +49,7 @@ impl Reruns {
         let restrictions = Restrictions { no_network: true, ..Restrictions::default() };
         let key = ActionKey { instance: call.instance.clone(), action: call.action, restrictions };
         let token = self.identities.spare_token(&call.instance, WARM_TIMEOUT + TOKEN_MARGIN)?;
-        let (owner, runner_key) = (SPARE.to_owned(), call.spare_key());
+        let (owner, runner_key) = (Owner::Spare, call.spare_key());
         let grant = CallGrant { owner, runner_key, token, ..CallGrant::default() };
         let description = Description {
             mnemonic: "Spare".into(),

@@ -110,7 +110,9 @@ fn may_save(context: &mut RequestContext<'_>) -> Result<Response> {
 
 async fn save(context: &mut RequestContext<'_>) -> Result<Response> {
     context.require(Rights::UPLOAD)?;
-    let saved: SavedTree<Paths> = context.json().await?;
+    let mut saved: SavedTree<Paths> = context.json().await?;
+    let call =
+        saved.call.take().filter(|_| context.caller.scope_name(&context.instance).is_empty());
     let root = digest(&saved.root)?;
     let attributes = saved.attributes.as_ref().map(digest).transpose()?;
     let name = format!("key/{}", saved.key);
@@ -142,6 +144,9 @@ async fn save(context: &mut RequestContext<'_>) -> Result<Response> {
     let writes: Vec<_> =
         aliases.chain([name]).map(|it| context.write(&it, entry.clone())).collect();
     try_join_all(writes).await?;
+    if let Some(call) = call {
+        context.settings.saves.add(&context.instance, digest(&call.action)?, call.series);
+    }
     Ok(response)
 }
 

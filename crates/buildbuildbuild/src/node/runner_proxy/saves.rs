@@ -1,64 +1,54 @@
-//! Gives a worker the saves of `run` through the code of `cache save` and `cache restore`.
+//! Finds and reports the entries of the saves of `run`, with the token of a call.
 
-use std::{path::Path, time::Duration};
-
-use bbb_client::{FolderCache, SavedFolder};
+use bbb_client::{RemoteCas, is_denied};
 use bbb_dyn_async::dyn_async;
-use bbb_lifecycle::Stop;
-use bbb_worker::{SaveStore, StoredSave};
-use tokio::{runtime::Handle, time::timeout};
-
-/// This also bounds how long a stopping worker waits for an upload.
-const TRANSFER_TIMEOUT: Duration = Duration::from_mins(30);
+use bbb_runners::{SaveEntries, SaveReport, StoredSave};
+use bbb_tool_wire::{
+    WireDigest,
+    files::{RestoreRequest, RestoreResponse, SavedTree, SavingCall, TOOL},
+};
 
 /// The saves that the caller of one call reaches.
-pub(super) struct CallerSaves {
-    cache: FolderCache,
-    runtime: Handle,
-    stop: Stop,
-}
-
-impl CallerSaves {
-    pub(super) fn new(cache: FolderCache, stop: Stop) -> Self {
-        Self { cache, runtime: Handle::current(), stop }
-    }
-
-    fn block_on<T>(&self, transfer: impl Future<Output = anyhow::Result<T>>) -> Result<T, String> {
-        let limited =
-            async { self.stop.until_requested(timeout(TRANSFER_TIMEOUT, transfer)).await };
-        let ended = self.runtime.block_on(limited).ok_or("the worker is stopping")?;
-        ended.map_err(|_| "its transfer takes too long")?.map_err(|error| format!("{error:#}"))
-    }
-}
+pub(super) struct CallerSaves(pub(super) RemoteCas);
 
 #[dyn_async]
-impl SaveStore for CallerSaves {
+impl SaveEntries for CallerSaves {
     async fn refusal(&self) -> Option<String> {
-        self.cache.refusal().await
+        self.0.post(TOOL, "may-save", &()).await.err().filter(is_denied).map(message)
     }
 
     async fn find(&self, key: &str) -> Result<Option<StoredSave>, String> {
-        let found = self.cache.find(key).await.map_err(|error| format!("{error:#}"))?;
-        Ok(found.map(stored))
+        let (key, paths) = (key.to_owned(), Vec::<String>::new());
+        let request = RestoreRequest { key, fallbacks: Vec::new(), paths, is_of_worker: true };
+        let found = self.0.post(TOOL, "restore", &request).await.map_err(message)?;
+        let found: Option<RestoreResponse<Vec<String>>> =
+            serde_json::from_str(&found).map_err(|error| error.to_string())?;
+        Ok(found.and_then(|RestoreResponse { latest, .. }| {
+            Some(StoredSave {
+                digests: [latest.root.digest().ok()?, latest.attributes?.digest().ok()?],
+                content_bytes: latest.content_bytes,
+                description: latest.description?,
+            })
+        }))
     }
 
-    fn upload(
-        &self,
-        key: String,
-        folder: &Path,
-        description: String,
-    ) -> Result<(StoredSave, u64), String> {
-        let (saved, sent_bytes) = self.block_on(self.cache.save(key, folder, description))?;
-        Ok((stored(saved), sent_bytes))
-    }
-
-    fn download(&self, save: &StoredSave, folder: &Path, max_items: usize) -> Result<(), String> {
-        let StoredSave { digests, content_bytes, description } = save.clone();
-        let saved = SavedFolder { digests, content_bytes, description };
-        self.block_on(self.cache.mirror(&saved, folder, max_items))
+    async fn report(&self, report: SaveReport) -> Result<(), String> {
+        let SaveReport { key, save, action, series } = report;
+        let [root, attributes] = save.digests.map(WireDigest::of);
+        let saved = SavedTree {
+            key,
+            root,
+            attributes: Some(attributes),
+            // The empty path is the whole tree.
+            paths: [""],
+            content_bytes: save.content_bytes,
+            description: Some(save.description),
+            call: Some(SavingCall { action: WireDigest::of(action), series }),
+        };
+        self.0.post(TOOL, "save", &saved).await.map(drop).map_err(message)
     }
 }
 
-fn stored(SavedFolder { digests, content_bytes, description }: SavedFolder) -> StoredSave {
-    StoredSave { digests, content_bytes, description }
+fn message(error: anyhow::Error) -> String {
+    format!("{error:#}")
 }

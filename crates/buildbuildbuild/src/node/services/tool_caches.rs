@@ -41,6 +41,7 @@ pub(crate) fn start(
         // bucket.
         max_body_bytes: max_blob_bytes(node.settings).min(node.settings.cache_size_bytes / 2),
         client_results: node.settings.client_results,
+        saves: Arc::clone(node.saves),
         recorder: node.insight.recorder.clone(),
     };
     ToolCaches::start(settings, tasks)

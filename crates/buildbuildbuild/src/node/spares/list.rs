@@ -3,7 +3,7 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use bbb_digest::{Digest, Function};
+use bbb_digest::{Digest, Function, InstanceName};
 use bbb_grpc::execution::SavingCall;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{SPARE, Snapshot};
@@ -51,6 +51,9 @@ struct StoredCall {
 
 struct Rules;
 
+#[derive(Debug)]
+pub(super) struct ListWriter(mpsc::Sender<SavingCall>);
+
 /// The leader's view of the list.
 pub(super) struct SaveList {
     list: SyncedList<Rules>,
@@ -61,10 +64,7 @@ pub(super) struct SaveList {
 }
 
 /// Starts the task that adds the calls which are sent to it.
-pub(super) fn spawn_writer(
-    store: Arc<dyn ObjectStore>,
-    tasks: &TaskGroup,
-) -> mpsc::Sender<SavingCall> {
+pub(super) fn spawn_writer(store: Arc<dyn ObjectStore>, tasks: &TaskGroup) -> ListWriter {
     let (sender, mut calls) = mpsc::channel(MAX_UNWRITTEN);
     let (folder, stop) = (ObjectFolder(store), tasks.stop());
     tasks.spawn("list of saves", async move {
@@ -81,7 +81,13 @@ pub(super) fn spawn_writer(
             }
         }
     });
-    sender
+    ListWriter(sender)
+}
+
+impl bbb_tool_caches::SaveList for ListWriter {
+    fn add(&self, instance: &InstanceName, action: Digest, series: u64) {
+        let _full = self.0.try_send(SavingCall { instance: instance.clone(), action, series });
+    }
 }
 
 impl SaveList {

@@ -74,7 +74,7 @@ pub(crate) const STAGED_TREES_FOLDER: &str = "trees";
 
 /// Makes folders for actions, and removes them.
 #[derive(Debug)]
-pub(crate) struct Cleaner {
+pub struct Cleaner {
     /// The worker's folder, which contains the folders of actions.
     parent: PathBuf,
     /// The number that names the next folder.
@@ -104,7 +104,7 @@ struct UsedFolder {
 }
 
 /// The folder of one action. It is cleaned up when this is dropped, unless it is to be kept.
-pub(crate) struct ActionFolder {
+pub struct ActionFolder {
     path: PathBuf,
     /// The parts that already exist. `None` if the folder itself has to be created.
     parts: Option<FolderParts>,
@@ -258,15 +258,17 @@ impl ActionFolder {
     }
 
     /// The folder's space in the store.
-    pub(crate) fn space_claim(&self) -> &Arc<SpaceClaim> {
+    pub fn space_claim(&self) -> &Arc<SpaceClaim> {
         &self.claim
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// The folder itself.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
-    pub(crate) fn part(&self, part: FolderPart) -> PathBuf {
+    /// The path of one of its parts.
+    pub fn part(&self, part: FolderPart) -> PathBuf {
         self.path.join(part.name())
     }
 
@@ -439,7 +441,7 @@ fn cannot_remove(path: &Path, error: &io::Error) {
 }
 
 /// A reference that keeps a folder from being cleaned up.
-pub(crate) type SharedFolder = Arc<ActionFolder>;
+pub type SharedFolder = Arc<ActionFolder>;
 
 #[cfg(test)]
 mod tests {

@@ -27,7 +27,7 @@ use crate::os;
 /// A top-level entry of an action's folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum FolderPart {
+pub enum FolderPart {
     /// The input root when no overlay is used.
     Root,
     /// The overlay's lowest layer, which has only names and fixes the order of directory listings.
@@ -66,7 +66,8 @@ impl FolderPart {
     ];
 
     /// Its name in the folder.
-    pub(crate) const fn name(self) -> &'static str {
+    /// Its name in the folder.
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Root => "root",
             Self::Lower => "lower",

@@ -19,9 +19,10 @@ mod pace;
 mod unlinked;
 
 pub(crate) use claim::SpaceClaim;
-pub(crate) use excess::DiskExcess;
-pub(crate) use measure::{BLOCK_BYTES, measure, measure_with_links_in_full};
-pub(crate) use monitor::{DiskMonitor, MonitoredAction};
+pub use excess::DiskExcess;
+pub(crate) use measure::measure_with_links_in_full;
+pub use measure::{BLOCK_BYTES, measure};
+pub use monitor::{DiskMonitor, MonitoredAction};
 
 /// The unique ID of a watched action.
 type MonitorId = u64;

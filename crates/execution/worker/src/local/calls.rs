@@ -3,55 +3,95 @@
 
 use std::sync::Arc;
 
-use bbb_disk::ExternalEntries;
-use bbb_lifecycle::TaskGroup;
-use bbb_reapi::{Invalid, status::Code};
-use bbb_sandbox_api::Network;
-use bbb_scheduler::{CallGrant, Outcome, Progress, Task};
+use bbb_dyn_async::dyn_async;
+use bbb_reapi::status::Code;
+use bbb_sandbox_api::{Network, Sandbox};
+use bbb_scheduler::{CallGrant, Outcome, Progress, RunnerState, Task};
+use bbb_store::Subtree;
 
 use super::LocalExecutor;
 use crate::{
-    KeepExecRoots, Settings,
+    Coordinator, KeepExecRoots, LiveLogs, Settings,
     error::{Error, RetryCause, within},
     executor::TaskReporter,
+    folder::{cleanup::Cleaner, scratch::DiskMonitor},
     load::LoadedAction,
     outcome::{
         FinishContext,
         times::{Clock, Times},
     },
-    run::{
-        CommandRunner,
-        runners::{Call, ClusterProxy, EndedCall, Pool, ReadyCopies, Runners},
-    },
-    stage::Stager,
+    run::{CommandRunner, FinishedCommand, idle_memory::IdleMemory},
+    stage::{Stager, prepared::PreparedAction},
 };
 
+/// Runs the commands of calls in runners.
+#[dyn_async]
+pub trait CallRunner: Send + Sync + 'static {
+    /// The network of a call, or why it gets none.
+    async fn network(&self, loaded: &LoadedAction, grant: &CallGrant) -> Result<Network, String>;
+
+    /// Runs the command, and copies its outputs to the exec root of the call. Dropping the future
+    /// interrupts the command.
+    async fn run(self: Arc<Self>, call: StagedCall) -> Result<EndedCall, Error>;
+
+    /// See [`Executor::runners`](crate::Executor::runners).
+    fn states(&self) -> Vec<RunnerState>;
+
+    /// See [`Executor::unfinished_saves`](crate::Executor::unfinished_saves).
+    fn unfinished_saves(&self) -> usize;
+}
+
+/// What runners share with the actions of their worker.
+pub struct WorkerParts {
+    /// Those of the worker.
+    pub settings: Settings,
+    /// Starts sandboxes.
+    pub sandbox: Arc<dyn Sandbox>,
+    /// Has the stores and the logs.
+    pub coordinator: Arc<dyn Coordinator>,
+    /// Makes and removes folders.
+    pub cleaner: Arc<Cleaner>,
+    /// Bounds what a command writes.
+    pub disk_monitor: DiskMonitor,
+    /// Bounds the memory of idle processes.
+    pub idle_memory: Arc<IdleMemory>,
+}
+
+/// A call that is ready for its runner.
+pub struct StagedCall {
+    /// Has the image, the logs and an exec root for the outputs, but no inputs.
+    pub prepared: PreparedAction,
+    /// The files that the caller has sent.
+    pub tree: Arc<Subtree>,
+    /// The caller's permission.
+    pub grant: Arc<CallGrant>,
+    /// Why the command has no network, if it has none.
+    pub network_refusal: Option<String>,
+    /// Takes the call's progress.
+    pub report: TaskReporter,
+}
+
+/// A call whose command has ended.
+pub struct EndedCall {
+    /// How it has ended.
+    pub finished: FinishedCommand,
+    /// Its stdout and stderr, which the last stage ends.
+    pub live_logs: Option<Box<dyn LiveLogs>>,
+}
+
 impl LocalExecutor {
-    /// Serves the subcommand `run`. Runners count against `disk_store`, reach the cluster through
-    /// `proxy`, and end when `tasks` stops. Needs a sandbox with namespaces.
+    /// Serves the subcommand `run` with the runners that `start` returns.
     #[must_use]
-    pub fn with_runners(
-        mut self,
-        disk_store: Arc<dyn ExternalEntries>,
-        proxy: Arc<dyn ClusterProxy>,
-        tasks: &TaskGroup,
-    ) -> Self {
+    pub fn with_runners(mut self, start: impl FnOnce(WorkerParts) -> Arc<dyn CallRunner>) -> Self {
         let sandbox_runner = &self.runner.sandbox_runner;
-        let runners = Runners {
+        self.runners = Some(start(WorkerParts {
             settings: sandbox_runner.settings.clone(),
             sandbox: Arc::clone(&self.sandbox),
             coordinator: Arc::clone(&self.coordinator),
             cleaner: Arc::clone(&self.stager.cleaner),
             disk_monitor: sandbox_runner.disk_monitor.clone(),
-            store: disk_store,
-            proxy,
-            tasks: tasks.clone(),
             idle_memory: Arc::clone(&self.runner.idle_memory),
-            pool: Arc::new(Pool::new(self.settings.job_hold)),
-            ready: ReadyCopies::default(),
-            uploads: Arc::default(),
-        };
-        self.runners = Some(runners.start());
+        }));
         self
     }
 }
@@ -74,26 +114,15 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         let clock = Clock::start();
         report.progress(Progress::Fetching);
         let mut loaded = self.load(task).await?;
-        let options = loaded.options.call.clone();
-        let options =
-            options.ok_or_else(|| Invalid::new("platform", "does not describe a call"))?;
         let tree = loaded.take_inputs()?;
-        let network = self.network_of_call(&loaded, &grant, &runners).await;
+        let network = runners.network(&loaded, &grant).await;
         let network_refusal = network.clone().err();
         loaded.options.network = Some(network.is_ok());
         let mut prepared = self.stager.stage(loaded, report).await?;
         prepared.network = network.unwrap_or(Network::Loopback);
         let fetched = clock.now();
-        let call = Call {
-            runners,
-            prepared,
-            tree,
-            grant,
-            options,
-            network_refusal,
-            report: report.clone(),
-        };
-        let EndedCall { finished, live_logs } = call.run().await?;
+        let call = StagedCall { prepared, tree, grant, network_refusal, report: report.clone() };
+        let EndedCall { finished, live_logs } = runners.run(call).await?;
         let times = Times { fetched, ran: clock.now() };
         // No measurement, because one call says nothing about the next, or about the worker.
         report.progress(Progress::Uploading);
@@ -107,29 +136,5 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         };
         let finishing = finished.finish(context, self.capabilities, clock, times, live_logs);
         within("storing outputs", self.settings.upload_deadline, finishing).await
-    }
-
-    /// The network of a call, or why it gets none. It never gets the host's, on which other callers
-    /// would reach its daemons and its port to the cluster.
-    async fn network_of_call(
-        &self,
-        loaded: &LoadedAction,
-        grant: &CallGrant,
-        runners: &Runners,
-    ) -> Result<Network, String> {
-        let lacks_network = loaded.task.submission.key.restrictions.no_network;
-        if lacks_network && !grant.has_internet {
-            Err("the call has neither the permission `internet` nor `network`".into())
-        } else if loaded.options.network == Some(false) {
-            Err("the call has asked for none".into())
-        } else if self.sandbox.features().forbids_network {
-            Err("the worker forbids it".into())
-        } else if let Some(why) = self.sandbox.bridge_refusal().await {
-            Err(why)
-        } else if lacks_network {
-            runners.prepare_internet(&grant.token).await.map(|()| Network::Internet)
-        } else {
-            Ok(Network::Bridge)
-        }
     }
 }

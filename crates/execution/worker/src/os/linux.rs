@@ -4,7 +4,7 @@
 use std::{ffi::CStr, fs::File, io, mem::MaybeUninit, os::fd::OwnedFd, path::Path};
 
 use rustix::{
-    fs::{IFlags, Mode, OFlags, RawDir, ResolveFlags, ioctl_getflags, ioctl_setflags},
+    fs::{IFlags, RawDir, ioctl_getflags, ioctl_setflags},
     io::Errno,
 };
 
@@ -12,17 +12,6 @@ const DEFAULT_ACL: &str = "system.posix_acl_default";
 
 /// The buffer size for directory entries. A name has at most 255 bytes.
 const ENTRIES_BYTES: usize = 4096;
-
-const MAX_OPEN_TRIES: usize = 100;
-
-/// Opens `path` for reading, and follows its symlinks as if `root` were `/`.
-pub(crate) fn open_in_root(root: &File, path: &Path) -> Result<OwnedFd, Errno> {
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let open = || rustix::fs::openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
-    // A rename or a mount anywhere on the machine makes the kernel give up on a `..`.
-    let mut tries = std::iter::repeat_with(open).take(MAX_OPEN_TRIES);
-    tries.find(|opened| !matches!(opened, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
-}
 
 /// Calls `visit` with each name in a directory that was just opened, until it fails.
 pub(crate) fn for_each_name(

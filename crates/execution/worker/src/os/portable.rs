@@ -11,11 +11,6 @@ pub(crate) fn for_each_name(
     Dir::read_from(directory)?.try_for_each(|entry| visit(entry?.file_name()))
 }
 
-/// Unsupported: only runners need it, and they need the sandbox of Linux.
-pub(crate) fn open_in_root(_root: &File, _path: &Path) -> Result<OwnedFd, Errno> {
-    Err(Errno::NOSYS)
-}
-
 /// Only the reuse of folders needs inode flags, and that needs a sandbox that isolates files.
 pub(crate) fn inode_flags(_: &OwnedFd) -> Option<u32> {
     None

@@ -36,19 +36,16 @@ const CONCURRENT_BATCHES: usize = 4;
 
 /// Blobs to upload, deduplicated by digest.
 #[derive(Debug, Default)]
-pub(crate) struct OutputBlobs(HashMap<Digest, Source>);
+pub struct OutputBlobs(HashMap<Digest, Source>);
 
 impl OutputBlobs {
-    fn add(&mut self, digest: Digest, source: impl Into<Source>) {
+    /// Keeps the first source of each digest.
+    pub fn add(&mut self, digest: Digest, source: impl Into<Source>) {
         self.0.entry(digest).or_insert_with(|| source.into());
     }
 
     /// Leaves out the blobs that the store has, and plans the upload of the others.
-    pub(crate) async fn missing(
-        mut self,
-        stores: &Stores,
-        settings: &Settings,
-    ) -> Result<Upload, Error> {
+    pub async fn missing(mut self, stores: &Stores, settings: &Settings) -> Result<Upload, Error> {
         // The empty blob is always there.
         let mut digests: Vec<_> =
             self.0.keys().filter(|digest| !digest.is_empty()).copied().collect();
@@ -68,7 +65,7 @@ impl OutputBlobs {
 }
 
 /// The blobs that the store lacks.
-pub(crate) struct Upload {
+pub struct Upload {
     /// Each is taken when its transfer begins.
     sources: Mutex<Vec<Option<(Digest, Source)>>>,
     transfers: TransferPlan,
@@ -80,12 +77,13 @@ impl Upload {
         self.transfers.is_single_group()
     }
 
+    /// The size of all its blobs.
+    pub fn size_bytes(&self) -> u64 {
+        lock(&self.sources).iter().flatten().map(|(digest, _)| digest.size_bytes()).sum()
+    }
+
     /// Stores all blobs durably. The space of each file moves from `claim` to the store.
-    pub(crate) async fn store(
-        self,
-        stores: &Stores,
-        claim: Option<&SpaceClaim>,
-    ) -> Result<(), Error> {
+    pub async fn store(self, stores: &Stores, claim: Option<&SpaceClaim>) -> Result<(), Error> {
         let sources = &self.sources;
         let store = |at: usize| async move {
             let Some((digest, source)) = lock(sources)[at].take() else { return Ok(()) };

@@ -14,32 +14,37 @@ use tokio::time::Instant;
 const IDLE_SHARE: u64 = 2;
 
 /// Keeps idle processes. It must hold no lock of its own while it calls [`IdleMemory`].
-pub(crate) trait IdlePool: Send + Sync {
+pub trait IdlePool: Send + Sync {
+    /// What its processes take now.
     fn usage(&self) -> PoolUsage;
 
     /// Ends the one that [`PoolUsage::next_to_end`] describes.
     fn end_next(&self);
 }
 
+/// The memory of one pool.
 #[derive(Default)]
-pub(crate) struct PoolUsage {
-    pub(crate) idle_bytes: u64,
+pub struct PoolUsage {
+    /// The memory of its idle processes.
+    pub idle_bytes: u64,
     /// The memory of its busy processes that no action has reserved.
-    pub(crate) unreserved_bytes: u64,
+    pub unreserved_bytes: u64,
     /// The least among its idle processes.
-    pub(crate) next_to_end: Option<Worth>,
+    pub next_to_end: Option<Worth>,
 }
 
 /// Idle processes end in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Worth {
-    pub(crate) need: Need,
-    pub(crate) idle_since: Instant,
+pub struct Worth {
+    /// Counts first.
+    pub need: Need,
+    /// Of equal needs, the oldest ends first.
+    pub idle_since: Instant,
 }
 
 /// Why an idle process is kept.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Need {
+pub enum Need {
     /// It is a spare runner, which nobody has used yet.
     Spare,
     /// Later work may use it again.
@@ -48,7 +53,8 @@ pub(crate) enum Need {
     Held,
 }
 
-pub(crate) struct IdleMemory {
+/// Ends idle processes of all pools, so that they fit beside the running ones.
+pub struct IdleMemory {
     /// What the worker offers.
     all_bytes: u64,
     /// What running actions have asked for.
@@ -64,7 +70,8 @@ impl IdleMemory {
         Arc::new(Self { all_bytes, reserved_bytes: AtomicU64::new(0), pools: Mutex::default() })
     }
 
-    pub(crate) fn add(&self, pool: &Arc<impl IdlePool + 'static>) {
+    /// Makes the processes of `pool` count.
+    pub fn add(&self, pool: &Arc<impl IdlePool + 'static>) {
         lock(&self.pools).push(Arc::downgrade(pool) as _);
     }
 
@@ -79,12 +86,12 @@ impl IdleMemory {
     }
 
     /// Whether a process of this size may be kept, if need be in the place of all others.
-    pub(crate) const fn admits(&self, bytes: u64) -> bool {
+    pub const fn admits(&self, bytes: u64) -> bool {
         bytes <= self.all_bytes / IDLE_SHARE
     }
 
     /// Ends idle processes until the others fit beside the running ones.
-    pub(crate) fn trim(&self) {
+    pub fn trim(&self) {
         let pools = lock(&self.pools);
         loop {
             let usages = pools.iter().filter_map(Weak::upgrade).map(|pool| (pool.usage(), pool));

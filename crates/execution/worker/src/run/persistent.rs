@@ -12,7 +12,7 @@ mod arguments;
 mod pool;
 mod process;
 mod protocol;
-pub(super) mod root;
+mod root;
 mod stats;
 
 use std::{sync::Arc, time::SystemTime};
@@ -22,7 +22,6 @@ use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::{Exit, Status};
 use tokio::time;
 
-pub(super) use self::process::make_folder;
 use self::{
     action::PersistentAction,
     pool::{IdleProcess, ProcessPool},

@@ -78,11 +78,7 @@ pub(crate) fn check_capabilities(
 }
 
 /// Lowers the worker's `limits` to what the action asks for. A request of 0 means none.
-pub(super) fn action_limits(
-    limits: Limits,
-    options: &ActionOptions,
-    enforcement: Enforcement,
-) -> Limits {
+pub fn action_limits(limits: Limits, options: &ActionOptions, enforcement: Enforcement) -> Limits {
     let lower = |limit: Option<u64>, requested: u64| match requested {
         0 => limit,
         _ => Some(limit.map_or(requested, |limit| limit.min(requested))),

@@ -13,7 +13,7 @@ use crate::error::{Error, RetryCause};
 /// The store's count of lost writes before an action was staged. `None` on a worker without a disk
 /// store, where the check always passes.
 #[derive(Clone, Debug)]
-pub(crate) struct DiskDamageCheck(Option<(Arc<dyn ExternalEntries>, u64)>);
+pub struct DiskDamageCheck(Option<(Arc<dyn ExternalEntries>, u64)>);
 
 impl DiskDamageCheck {
     /// Starts counting on the file system of `store`.
@@ -22,7 +22,7 @@ impl DiskDamageCheck {
     }
 
     /// Fails if the store has noticed lost writes since.
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub fn check(&self) -> Result<(), Error> {
         if self.0.as_ref().is_some_and(|(store, before)| store.damage_count() != *before) {
             return Err(Error::Retry(
                 RetryCause::WorkerState,

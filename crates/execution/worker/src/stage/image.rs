@@ -26,7 +26,7 @@ pub struct StagedImage {
 
 impl ActionFolder {
     /// Creates the folders for the overlay of an image, which no reused folder has. Blocks.
-    pub(crate) fn make_image_parts(&self) -> io::Result<()> {
+    pub fn make_image_parts(&self) -> io::Result<()> {
         let parts = [FolderPart::ImageUpper, FolderPart::ImageWork];
         parts.into_iter().try_for_each(|part| fs::create_dir(self.part(part)))
     }

@@ -36,7 +36,8 @@ pub struct PreparedAction {
     pub user: User,
     /// What the worker has to say about this execution.
     pub notes: Vec<Note>,
-    pub(crate) image: Option<StagedImage>,
+    /// The image that the command runs in.
+    pub image: Option<StagedImage>,
     /// The FUSE layer that records the command's reads or serves lazy inputs, if it has one.
     pub input_layer: Option<Arc<dyn InputLayer>>,
     /// Runs the command in the place of the worker's usual sandbox.
@@ -48,13 +49,16 @@ pub struct PreparedAction {
     pub(crate) persistent_worker: Option<String>,
     /// Set while the command runs, if it takes counted resources.
     pub(crate) devices: Option<Arc<DeviceGrant>>,
-    pub(crate) network: Network,
+    /// The network that the command gets.
+    pub network: Network,
     /// The fingerprint of the host's tools when the action was staged.
     pub(crate) tools_at_start: Option<String>,
     /// The folders of `--sandbox_cache`, if the command gets them.
     pub(crate) cache: Option<Arc<CacheGuard>>,
-    pub(crate) folder: SharedFolder,
-    pub(crate) damage_check: DiskDamageCheck,
+    /// The action's own folder.
+    pub folder: SharedFolder,
+    /// Fails once the disk has lost writes since the action was staged.
+    pub damage_check: DiskDamageCheck,
 }
 
 impl PreparedAction {
@@ -87,20 +91,22 @@ impl PreparedAction {
     }
 
     /// The fingerprint of the tools with which the command began, unless it runs in an image.
-    pub(crate) fn host_tools(&self) -> Option<&str> {
+    pub fn host_tools(&self) -> Option<&str> {
         self.tools_at_start.as_deref().filter(|_| self.image.is_none())
     }
 
-    pub(crate) fn task(&self) -> &Task {
+    /// The task as the scheduler sent it.
+    pub fn task(&self) -> &Task {
         &self.loaded.task
     }
 
-    pub(crate) fn action_digest(&self) -> Digest {
+    /// The digest of the `Action` message.
+    pub fn action_digest(&self) -> Digest {
         self.task().submission.key.action
     }
 
     /// How long the command may run.
-    pub(crate) fn timeout(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         self.task().submission.timeout
     }
 
@@ -137,7 +143,7 @@ impl PreparedAction {
     }
 
     /// The image as the sandbox needs it, with the command's changes going to `folder`.
-    pub(crate) fn image_root(&self, folder: &ActionFolder) -> Option<ImageRoot> {
+    pub fn image_root(&self, folder: &ActionFolder) -> Option<ImageRoot> {
         Some(ImageRoot {
             files: self.image.as_ref()?.files.clone(),
             upper: folder.part(FolderPart::ImageUpper),
@@ -146,7 +152,7 @@ impl PreparedAction {
     }
 
     /// The arguments of the first process: any entry point of the image, and then the command's.
-    pub(crate) fn arguments(&self) -> impl Iterator<Item = &String> {
+    pub fn arguments(&self) -> impl Iterator<Item = &String> {
         self.image.iter().flat_map(|image| &image.entrypoint).chain(&self.loaded.command.arguments)
     }
 
@@ -162,7 +168,7 @@ impl PreparedAction {
     }
 
     /// The variables of the image, the command and the secrets. Of equal names the latter wins.
-    pub(crate) fn environment(&self) -> impl Iterator<Item = &(String, String)> {
+    pub fn environment(&self) -> impl Iterator<Item = &(String, String)> {
         let own = &self.loaded.command.environment;
         let defaults = self.image.iter().flat_map(|image| &image.environment);
         let public =

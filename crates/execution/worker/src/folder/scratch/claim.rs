@@ -8,7 +8,7 @@ use bbb_sync::lock;
 
 /// The space reserved for an action's folder. Released when cleanup drops the last reference.
 #[derive(Debug, Default)]
-pub(crate) struct SpaceClaim {
+pub struct SpaceClaim {
     state: Mutex<ClaimState>,
     /// Held while the reservation grows, which may wait for an eviction.
     growing: tokio::sync::Mutex<()>,
@@ -26,7 +26,7 @@ impl SpaceClaim {
     ///
     /// # Errors
     /// [`Storage::Full`] if it cannot grow that far. The existing reservation remains.
-    pub(crate) async fn reserve(
+    pub async fn reserve(
         &self,
         bytes: u64,
         external_entries: &Arc<dyn ExternalEntries>,
@@ -75,7 +75,7 @@ impl SpaceClaim {
 
     /// Releases all space of an action that has ended, also that of a measurement that is still
     /// being reserved.
-    pub(crate) async fn release_all(&self) {
+    pub async fn release_all(&self) {
         let _growing = self.growing.lock().await;
         self.hand_over(u64::MAX);
     }

@@ -20,7 +20,7 @@ pub(super) fn allowed_bytes(limit_bytes: Option<u64>) -> u64 {
 
 /// An action used more disk space or inodes than were available.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DiskExcess {
+pub struct DiskExcess {
     /// The last measured usage.
     pub(crate) usage: FolderUsage,
     /// The store's size limit, if writes count against one.
@@ -55,7 +55,7 @@ impl DiskExcess {
     }
 
     /// What helps an action that is at fault.
-    pub(crate) const fn remedy(&self) -> &'static str {
+    pub const fn remedy(&self) -> &'static str {
         match self.full {
             _ if self.is_log => "let it print less",
             Some(_) => "let it write less, or give the workers larger disks",

@@ -20,14 +20,14 @@ use crate::{folder::parts::FolderPart, os};
 const MAX_DEPTH: usize = 128;
 
 /// The minimum size charged for a file, as in the store.
-pub(crate) const BLOCK_BYTES: u64 = 4096;
+pub const BLOCK_BYTES: u64 = 4096;
 
 /// The disk usage of a folder.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FolderUsage {
+pub struct FolderUsage {
     /// Allocated bytes, excluding holes. `measure` divides a file's size by its link count, because
     /// other links may belong to the store.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// The number of entries, including directories.
     pub(crate) files: u64,
     /// Whether a directory was skipped as too deep or unreadable.
@@ -38,7 +38,7 @@ pub(crate) struct FolderUsage {
 ///
 /// # Errors
 /// If the folder itself cannot be read. Entries deleted meanwhile are ignored.
-pub(crate) fn measure(folder: &Path) -> io::Result<FolderUsage> {
+pub fn measure(folder: &Path) -> io::Result<FolderUsage> {
     start(folder, Some(FolderPart::Lower.name().as_bytes()), true)
 }
 

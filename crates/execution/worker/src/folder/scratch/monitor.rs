@@ -58,7 +58,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Watches what the actions of a worker write.
 #[derive(Clone, Debug)]
-pub(crate) struct DiskMonitor(Arc<MonitorState>);
+pub struct DiskMonitor(Arc<MonitorState>);
 
 #[derive(Debug)]
 struct MonitorState {
@@ -107,7 +107,7 @@ impl WatchedFolder {
 
 /// The registration of a running command.
 #[derive(Debug)]
-pub(crate) struct MonitoredAction {
+pub struct MonitoredAction {
     shared: Arc<MonitorState>,
     id: MonitorId,
     folder: WatchedFolder,
@@ -140,11 +140,7 @@ impl DiskMonitor {
     }
 
     /// Starts watching the folder of a command.
-    pub(crate) fn begin(
-        &self,
-        folder: &ActionFolder,
-        inputs: Option<&StagedInputs>,
-    ) -> MonitoredAction {
+    pub fn begin(&self, folder: &ActionFolder, inputs: Option<&StagedInputs>) -> MonitoredAction {
         let copies = inputs.filter(|inputs| !inputs.are_hard_links());
         let unreserved = copies.filter(|it| !it.are_pooled());
         let [input_bytes, unreserved_bytes] =
@@ -153,11 +149,7 @@ impl DiskMonitor {
     }
 
     /// Starts watching a folder of which the store already counts `counted_bytes`.
-    pub(crate) fn begin_beyond(
-        &self,
-        folder: &ActionFolder,
-        counted_bytes: u64,
-    ) -> MonitoredAction {
+    pub fn begin_beyond(&self, folder: &ActionFolder, counted_bytes: u64) -> MonitoredAction {
         self.watch(folder, counted_bytes, /* unreserved_bytes */ 0)
     }
 
@@ -195,7 +187,7 @@ impl DiskMonitor {
 
 impl MonitoredAction {
     /// Resolves when the action must be killed.
-    pub(crate) async fn exceeded(&mut self) -> DiskExcess {
+    pub async fn exceeded(&mut self) -> DiskExcess {
         match (&mut self.ended).await {
             Ok(excess) => excess,
             // The sender is gone, so no kill can follow.
@@ -208,7 +200,7 @@ impl MonitoredAction {
     ///
     /// # Errors
     /// If the folder cannot be read.
-    pub(crate) async fn excess_if_disk_was_full(
+    pub async fn excess_if_disk_was_full(
         &self,
         has_passed: bool,
     ) -> Result<Option<DiskExcess>, Error> {
@@ -226,7 +218,7 @@ impl MonitoredAction {
     }
 
     /// How much the action may write.
-    pub(crate) fn allowed_bytes(&self) -> u64 {
+    pub fn allowed_bytes(&self) -> u64 {
         allowed_bytes(self.shared.limit_bytes())
     }
 }

@@ -27,8 +27,7 @@ use super::{
     root::{Changes, CopiedOutputs, PersistentRoot},
 };
 use crate::{
-    error::{Error, blocking, blocking_io},
-    executor::TaskReporter,
+    error::{Error, blocking},
     folder::{
         cleanup::{Cleaner, SharedFolder},
         parts::FolderPart,
@@ -105,7 +104,7 @@ impl WorkerProcess {
         action @ PersistentAction { prepared, key, .. }: &PersistentAction<'_>,
         protocol: Protocol,
     ) -> Result<Self, Declined> {
-        let process_folder = make_folder(cleaner, prepared.image.is_some()).await?;
+        let process_folder = cleaner.lasting_folder(prepared.image.is_some()).await?;
         let monitored = sandbox_runner.disk_monitor.begin(&process_folder, /* inputs */ None);
         let root = PersistentRoot::new(Arc::clone(&process_folder), prepared.cache.as_deref());
         let root = Arc::new(Mutex::new(root));
@@ -339,23 +338,6 @@ async fn with_root<T: Send + 'static>(
     let root = Arc::clone(root);
     let done = blocking(what, move || Ok(work(&mut lock(&root)))).await?;
     done.or_else(|error| decline(format!("cannot {what}: {error}")))
-}
-
-/// Creates the folder for a process's exec root, its `/tmp`, its stderr and its changes to an
-/// image.
-pub(in crate::run) async fn make_folder(
-    cleaner: &Cleaner,
-    has_image: bool,
-) -> Result<SharedFolder, Error> {
-    // The folder belongs to no task, and so holds no slot.
-    let folder = Arc::new(cleaner.folder("persistent", &TaskReporter::to(|_| {})).await?);
-    folder.set_reusable(false);
-    blocking_io("create the folder of a persistent worker", move || {
-        let made = folder.make(&[FolderPart::Root, FolderPart::Temporary, FolderPart::Stderr]);
-        let made = made.and_then(|()| if has_image { folder.make_image_parts() } else { Ok(()) });
-        made.map(|()| folder)
-    })
-    .await
 }
 
 async fn describe_exit(process: &mut dyn bbb_sandbox_api::Process) -> String {

@@ -2,31 +2,19 @@
 //! `inputs` changes its files in place to those of the action. Afterwards `outputs` moves the
 //! results to the action's own exec root. Whatever else the tool has created stays.
 //!
-//! A runner of the subcommand `run` has such a folder too, as a part of its `checkout`. In there,
-//! `git` completes the repositories, and `leftovers` removes what an earlier job has made.
-//! `bundles` unpacks the small files of a call, and `changes` finds what its command has changed.
-//! `saved` copies the caches into a save and back.
-//!
 //! The tool is suspended meanwhile, but it could set a timer that sends it `SIGCONT`, so safety
 //! does not rest on the suspension:
 //! - Files are copied in and out. The tool never shares an inode with the store or with an action's
 //!   exec root.
-//! - Every call is relative to an open folder and follows no symlink. Modes are set only through
-//!   descriptors.
+//! - All access is through [`untrusted`](crate::untrusted).
 //!
 //! After an error the folder must not be used again. All functions block.
 
-mod bundles;
-pub(in crate::run) mod changes;
-pub(in crate::run) mod checkout;
-mod git;
 mod inputs;
-pub(in crate::run) mod leftovers;
 mod outputs;
-pub(in crate::run) mod saved;
 
 use std::{
-    ffi::{CStr, CString},
+    ffi::CString,
     fs::File,
     io,
     path::Path,
@@ -37,10 +25,6 @@ use std::{
 use bbb_reapi::{FileNode, OutputPath};
 use bbb_sandbox_api::{ExecRootView, OpenFolders};
 use bbb_sync::lock;
-use rustix::{
-    fs::{AtFlags, Dir, OFlags},
-    io::Errno,
-};
 
 use self::inputs::{InputSync, PlacedFolder};
 pub(super) use self::{inputs::Changes, outputs::CopiedOutputs};
@@ -48,10 +32,8 @@ use crate::{
     folder::{cleanup::SharedFolder, parts::FolderPart},
     load::LoadedAction,
     run::sandbox_cache::CacheGuard,
+    untrusted::{open_folder, remove},
 };
-
-/// How deep folders may be nested. Each level takes a descriptor and a stack frame.
-const MAX_DEPTH: usize = 128;
 
 /// The least difference between the mtimes of two versions of a file, for tools that compare whole
 /// seconds.
@@ -135,58 +117,4 @@ fn remove_outputs(root: &File, loaded: &LoadedAction, open: &OpenFolders) -> io:
 fn open_parent(root: &File, path: &OutputPath) -> io::Result<Option<(File, CString)>> {
     let (parent, name) = path.as_str().rsplit_once('/').unwrap_or((".", path.as_str()));
     Ok(open_folder(root, &CString::new(parent)?)?.zip(Some(CString::new(name)?)))
-}
-
-/// `None` if there is nothing, or something else than a folder.
-fn open_folder(at: &File, path: &CStr) -> io::Result<Option<File>> {
-    match open_at(at, path, OFlags::RDONLY | OFlags::DIRECTORY) {
-        Ok(folder) => Ok(Some(folder)),
-        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Follows no symlink, and does not wait for the other end of a FIFO.
-fn open_at(at: &File, path: &CStr, flags: OFlags) -> Result<File, Errno> {
-    let flags = flags | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    bbb_staging::open_beneath(at, path, flags).map(File::from)
-}
-
-/// Removes an entry with all below it, except the folders that the tool has `open`, and their
-/// parents. The tool would otherwise go on using a deleted folder.
-fn remove(at: &File, name: &CStr, open: &OpenFolders, depth: usize) -> io::Result<()> {
-    let Some(folder) = open_folder(at, name)? else {
-        return match rustix::fs::unlinkat(at, name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => Ok(()),
-            Err(error) => Err(error.into()),
-        };
-    };
-    inputs::reset_mode(&folder)?;
-    for name in names(&folder)? {
-        remove(&folder, &name?, open, deeper(depth)?)?;
-    }
-    remove_if_unused(at, name, &folder, open)
-}
-
-/// Removes `folder`, which is `name` in `at`, if it is empty and not `open`.
-fn remove_if_unused(at: &File, name: &CStr, folder: &File, open: &OpenFolders) -> io::Result<()> {
-    if open.inodes.contains(&rustix::fs::fstat(folder)?.st_ino) {
-        return Ok(());
-    }
-    match rustix::fs::unlinkat(at, name, AtFlags::REMOVEDIR) {
-        Ok(()) | Err(Errno::NOTEMPTY) => Ok(()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn names(folder: &File) -> io::Result<impl Iterator<Item = io::Result<CString>>> {
-    let names = Dir::read_from(folder)?.map(|entry| io::Result::Ok(entry?.file_name().to_owned()));
-    Ok(names.filter(|name| !name.as_ref().is_ok_and(|it| matches!(it.to_bytes(), b"." | b".."))))
-}
-
-fn deeper(depth: usize) -> io::Result<usize> {
-    if depth == MAX_DEPTH {
-        return Err(io::Error::other(format!("folders are nested deeper than {MAX_DEPTH}")));
-    }
-    Ok(depth + 1)
 }

@@ -8,19 +8,21 @@ use std::{
     ffi::{CStr, CString},
     fs::File,
     io,
-    path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    path::Path,
+    time::SystemTime,
 };
 
 use bbb_digest::Digest;
 use bbb_disk::input_mode;
 use bbb_reapi::{FileNode, NodeProperties, OutputPath, SymlinkNode};
 use bbb_sandbox_api::OpenFolders;
-use bbb_staging::DIRECTORY_MODE;
 use bbb_store::Subtree;
-use rustix::fs::{AtFlags, FileType, OFlags, RawMode, Stat};
+use rustix::fs::{FileType, OFlags};
 
-use super::{deeper, open_at, open_folder, remove, remove_if_unused, saved::SavedTimes};
+use crate::untrusted::{
+    FileStamp, clear, create_file, create_folder, deeper, open_at, open_folder, remove_if_unused,
+    reset_mode,
+};
 
 /// Writes the content of the input at a path into an empty file.
 pub(super) type Fill<'a> = dyn Fn(&Path, &FileNode, &mut File) -> io::Result<()> + 'a;
@@ -37,40 +39,19 @@ pub(in crate::run::persistent) struct Changes {
 /// The entries that the node has put into a folder, as opposed to the tool's own.
 #[derive(Default)]
 pub(super) struct PlacedFolder {
-    /// `None` for a symlink, and for a file of unknown content.
-    pub(super) files: HashMap<CString, Option<PlacedFile>>,
-    pub(super) folders: HashMap<CString, PlacedFolder>,
-    /// That of its inputs. `None` if the last update had none for it.
-    pub(super) digest: Option<Digest>,
+    /// `None` for a symlink.
+    files: HashMap<CString, Option<PlacedFile>>,
+    folders: HashMap<CString, PlacedFolder>,
     /// False if the tool has created the folder, which then stays when no action needs it.
-    pub(super) is_created_by_node: bool,
+    is_created_by_node: bool,
 }
 
-pub(super) struct PlacedFile {
-    pub(super) digest: Digest,
-    pub(super) mode: u32,
-    pub(super) modified: SystemTime,
-    /// The time that the input declares.
-    declared: Option<SystemTime>,
+struct PlacedFile {
+    digest: Digest,
+    mode: u32,
+    modified: SystemTime,
     /// The metadata after the node wrote the file.
-    pub(super) stamp: FileStamp,
-}
-
-/// The metadata that shows whether a file was touched. No tool can set the `ctime`.
-#[derive(PartialEq, Eq)]
-pub(super) struct FileStamp {
-    pub(super) inode: u64,
-    mode: RawMode,
-    pub(super) size_bytes: i64,
-    pub(super) mtime: (i64, u64),
-    pub(super) ctime: (i64, u64),
-}
-
-/// What [`InputSync::run_in_order`] has done.
-pub(super) struct Synced {
-    pub(super) has_changes: bool,
-    /// The inputs that were the same as before, and that the tool had written or removed.
-    pub(super) restored: Vec<PathBuf>,
+    stamp: FileStamp,
 }
 
 /// One pass over the exec root.
@@ -82,13 +63,7 @@ pub(super) struct InputSync<'a> {
     open: &'a OpenFolders,
     /// The time of the files that are written.
     modified: SystemTime,
-    allows_declared_times: bool,
-    /// Whether an input that is the same as before stays as the tool has left it.
-    pub(super) keeps_edits: bool,
-    /// The times that new files get instead of `modified`, if a save has had the same file.
-    pub(super) saved_times: SavedTimes,
     changes: Changes,
-    restored: Vec<PathBuf>,
 }
 
 impl<'a> InputSync<'a> {
@@ -104,47 +79,12 @@ impl<'a> InputSync<'a> {
             let (parent, name) = path.as_str().rsplit_once('/').unwrap_or(("", path.as_str()));
             needed.entry(Path::new(parent)).or_default().push(name);
         }
-        Self {
-            inputs,
-            needed,
-            fill,
-            open,
-            modified,
-            allows_declared_times: false,
-            keeps_edits: false,
-            saved_times: SavedTimes::default(),
-            changes: Changes::default(),
-            restored: Vec::new(),
-        }
+        Self { inputs, needed, fill, open, modified, changes: Changes::default() }
     }
 
     pub(super) fn run(mut self, root: &File, placed: &mut PlacedFolder) -> io::Result<Changes> {
         self.folder(root, Path::new(""), Some(self.inputs), placed, 0)?;
         Ok(self.changes)
-    }
-
-    /// Like [`Self::run`], but files may declare times, whose order they keep. So if one of them is
-    /// written, those that declare a later time get a new time too.
-    pub(super) fn run_in_order(
-        mut self,
-        root: &File,
-        placed: &mut PlacedFolder,
-    ) -> io::Result<Synced> {
-        let now = self.modified;
-        self.allows_declared_times = true;
-        self.folder(root, Path::new(""), Some(self.inputs), placed, 0)?;
-        let has_changes = self.changes.edited + self.changes.added_or_removed > 0;
-        let synced = Synced { has_changes, restored: self.restored };
-        let mut times = Vec::new();
-        placed.list_declared_times(now, &mut times);
-        times.sort_unstable();
-        let written = times.iter().find(|(_, is_written)| *is_written).map(|(time, _)| *time);
-        let Some(earliest) = written else { return Ok(synced) };
-        let new_time = |declared: SystemTime| {
-            let rank = times.partition_point(|(time, _)| *time < declared) as u64;
-            (declared >= earliest).then(|| now + Duration::from_nanos(rank + 1))
-        };
-        placed.set_times(root, &new_time).map(|()| synced)
     }
 
     /// Updates the folder `at`, which has `path`. If `inputs` is `None`, all earlier inputs are
@@ -158,7 +98,6 @@ impl<'a> InputSync<'a> {
         depth: usize,
     ) -> io::Result<()> {
         reset_mode(at)?;
-        placed.digest = inputs.map(Subtree::digest);
         self.files(at, path, inputs, placed)?;
         let needed = self.needed.remove(path).unwrap_or_default();
         let mut wanted: BTreeMap<_, _> = needed.into_iter().map(|name| (name, None)).collect();
@@ -169,10 +108,6 @@ impl<'a> InputSync<'a> {
             let path = path.join(name);
             let name = CString::new(name)?;
             let mut inner = earlier.remove(&name).unwrap_or_default();
-            if self.keeps_edits && inputs.is_some_and(|it| inner.digest == Some(it.digest())) {
-                placed.folders.insert(name, inner);
-                continue;
-            }
             let existing = open_folder(at, &name)?;
             let is_new = existing.is_none();
             let folder = existing.map_or_else(|| create_folder(at, &name), Ok)?;
@@ -215,7 +150,7 @@ impl<'a> InputSync<'a> {
         if let Some(directory) = inputs.map(Subtree::directory) {
             let has_time = |file: &FileNode| file.properties.mtime.is_some();
             if directory.properties != NodeProperties::default()
-                || !self.allows_declared_times && directory.files.iter().any(has_time)
+                || directory.files.iter().any(has_time)
                 || directory.symlinks.iter().any(|link| link.properties.mtime.is_some())
             {
                 return Err(io::Error::other("an input declares its time, or a folder its mode"));
@@ -244,23 +179,20 @@ impl<'a> InputSync<'a> {
         node: &FileNode,
         earlier: Option<PlacedFile>,
     ) -> io::Result<PlacedFile> {
-        let (digest, declared) = (node.digest, node.properties.mtime);
+        let digest = node.digest;
         let mode = node.properties.unix_mode.unwrap_or(input_mode(node.is_executable));
-        let saved_time = self.saved_times.get((folder_path, name), digest, mode);
-        let mut modified = saved_time.unwrap_or(self.modified);
+        let mut modified = self.modified;
         let mut in_place = None;
         if let Some(earlier) = earlier {
             let found = FileStamp::at(at, name);
             if earlier.digest == digest && earlier.mode == mode {
-                if self.keeps_edits || found.as_ref() == Some(&earlier.stamp) {
-                    return Ok(PlacedFile { declared, ..earlier });
+                if found.as_ref() == Some(&earlier.stamp) {
+                    return Ok(earlier);
                 }
                 // A hard link changes only the `ctime`, but so does a write whose mtime was set
                 // back. The file is therefore rewritten, but keeps its mtime.
                 if found.is_some_and(|found| found.mtime == earlier.stamp.mtime) {
                     modified = earlier.modified;
-                } else {
-                    self.restored.push(folder_path.join(node.name.as_str()));
                 }
             }
             in_place = open_in_place(at, name, earlier.stamp.inode);
@@ -270,15 +202,13 @@ impl<'a> InputSync<'a> {
             file
         } else {
             self.changes.added_or_removed += 1;
-            let create = || open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL);
-            // Most names are free.
-            create().or_else(|_| clear(at, name).and_then(|()| Ok(create()?)))?
+            create_file(at, name, mode)?
         };
         (self.fill)(&folder_path.join(node.name.as_str()), node, &mut file)?;
         rustix::fs::fchmod(&file, bbb_staging::mode(mode))?;
         file.set_modified(modified)?;
         let stamp = FileStamp::of(&rustix::fs::fstat(&file)?);
-        Ok(PlacedFile { digest, mode, modified, declared, stamp })
+        Ok(PlacedFile { digest, mode, modified, stamp })
     }
 
     fn symlink(&mut self, at: &File, name: &CStr, node: &SymlinkNode) -> io::Result<()> {
@@ -292,65 +222,6 @@ impl<'a> InputSync<'a> {
     }
 }
 
-impl PlacedFolder {
-    /// Adds each declared time, and whether its file was written at `now`.
-    fn list_declared_times(&self, now: SystemTime, times: &mut Vec<(SystemTime, bool)>) {
-        let files = self.files.values().flatten();
-        times.extend(files.filter_map(|file| Some((file.declared?, file.modified == now))));
-        self.folders.values().for_each(|below| below.list_declared_times(now, times));
-    }
-
-    /// Gives the files the times that `new_time` returns for their declared ones.
-    fn set_times(
-        &mut self,
-        at: &File,
-        new_time: &dyn Fn(SystemTime) -> Option<SystemTime>,
-    ) -> io::Result<()> {
-        for (name, placed) in &mut self.files {
-            if let Some(placed) = placed
-                && let Some(modified) = placed.declared.and_then(new_time)
-                && FileStamp::at(at, name).as_ref() == Some(&placed.stamp)
-            {
-                let file = open_at(at, name, OFlags::RDONLY)?;
-                file.set_modified(modified)?;
-                placed.modified = modified;
-                placed.stamp = FileStamp::of(&rustix::fs::fstat(&file)?);
-            }
-        }
-        for (name, below) in &mut self.folders {
-            open_folder(at, name)?.map_or(Ok(()), |folder| below.set_times(&folder, new_time))?;
-        }
-        Ok(())
-    }
-}
-
-impl FileStamp {
-    /// `None` if nothing has the name.
-    pub(super) fn at(folder: &File, name: &CStr) -> Option<Self> {
-        rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok().map(|stat| Self::of(&stat))
-    }
-
-    pub(super) fn of(stat: &Stat) -> Self {
-        Self {
-            inode: stat.st_ino,
-            mode: stat.st_mode,
-            size_bytes: stat.st_size,
-            mtime: (stat.st_mtime, stat.st_mtime_nsec as _),
-            ctime: (stat.st_ctime, stat.st_ctime_nsec as _),
-        }
-    }
-}
-
-/// Gives a folder the mode of an input, unless it has it.
-pub(super) fn reset_mode(folder: &File) -> io::Result<()> {
-    if rustix::fs::fstat(folder)?.st_mode & 0o7777
-        != bbb_staging::mode(DIRECTORY_MODE).as_raw_mode()
-    {
-        rustix::fs::fchmod(folder, bbb_staging::mode(DIRECTORY_MODE))?;
-    }
-    Ok(())
-}
-
 /// Opens and empties the file with `inode`, so that watches on it last. `None` if it must be
 /// replaced: it is another file by now, is being executed, or has a second name under which it must
 /// not change.
@@ -359,15 +230,4 @@ fn open_in_place(at: &File, name: &CStr, inode: u64) -> Option<File> {
     let stat = rustix::fs::fstat(&file).ok()?;
     let is_same = FileType::from_raw_mode(stat.st_mode).is_file() && stat.st_ino == inode;
     (is_same && stat.st_nlink == 1 && file.set_len(0).is_ok()).then_some(file)
-}
-
-fn create_folder(at: &File, name: &CStr) -> io::Result<File> {
-    clear(at, name)?;
-    rustix::fs::mkdirat(at, name, bbb_staging::mode(DIRECTORY_MODE))?;
-    Ok(open_folder(at, name)?.ok_or(io::ErrorKind::NotFound)?)
-}
-
-/// Removes whatever has the name, even a folder that the tool has open.
-pub(super) fn clear(at: &File, name: &CStr) -> io::Result<()> {
-    remove(at, name, &OpenFolders::default(), 0)
 }

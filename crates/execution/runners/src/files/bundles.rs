@@ -12,8 +12,9 @@ use bbb_digest::{Digest, Function};
 use bbb_git::{BUNDLE_PREFIX, MAX_BUNDLE_BYTES, Member};
 use bbb_reapi::{Directory, FileName, FileNode, NodeProperties};
 use bbb_store::Subtree;
+use bbb_worker::untrusted::deeper;
 
-use super::{checkout::ReadBlob, deeper};
+use super::ReadBlob;
 
 /// A client sends no more files, but a tree can name one bundle many times.
 const MAX_MEMBERS: usize = 1_000_000;

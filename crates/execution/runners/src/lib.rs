@@ -1,34 +1,34 @@
 //! Keeps the *runners* of the subcommand `run`: sandboxes whose folder and daemons stay from one
 //! *call* to the next.
 //!
-//! This file has the background work, which ends idle runners when they expire, take too much or
-//! lose their caller. `pool` decides which runner a call gets. `runner` is one `sandbox` with its
-//! folder, `call` takes it through one `command`, and `caches` lists what passes to the next job.
-//! `changes` serves `--apply`.
+//! **A job is a fresh clone on a new machine.** Its calls share one runner, and it inherits only
+//! what `kept` lists: from the runner's previous job, or from a *save* in the cluster.
 //!
-//! A *save* is a copy of those caches in the cluster. `saves` finds the one for a call, `saving`
-//! makes one, `ready` keeps it on this worker's disk, and `spare` prepares a runner from it ahead
-//! of a job. `origin` gets a call its runner, from any of these sources.
+//! This file has the background work, which ends idle runners when they expire, take too much or
+//! lose their caller. `pool` decides which runner a call may have, and `origin` gets it one.
+//! `runner` is one `sandbox` with its `files`, and `call` takes it through one `command`. `saves`
+//! makes and finds saves, and `spare` prepares a runner from one ahead of a job.
+//!
+//! The crate needs the sandbox of Linux. It knows no RPC, and no rule of persistent workers.
 
-mod caches;
 mod call;
-mod changes;
 mod command;
+mod files;
 mod internet;
+mod kept;
 mod origin;
 mod pool;
-mod ready;
 mod runner;
 mod sandbox;
 mod saves;
-mod saving;
 mod spare;
 
 use std::{
+    collections::VecDeque,
     io,
     net::IpAddr,
     ops::RangeInclusive,
-    sync::{Arc, atomic::Ordering},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -36,24 +36,17 @@ use bbb_digest::InstanceName;
 use bbb_disk::ExternalEntries;
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
-use bbb_sandbox_api::Sandbox;
-use bbb_scheduler::RunnerState;
+use bbb_sandbox_api::Network;
+use bbb_scheduler::{CallGrant, RunnerState};
+use bbb_worker::{CallRunner, EndedCall, Error, LoadedAction, StagedCall, WorkerParts};
 use futures::{future::join_all, stream::BoxStream};
 use tokio::{net::TcpStream, time};
 
-use self::runner::Runner;
-pub use self::saves::{SaveStore, StoredSave};
-pub(crate) use self::{
-    call::{Call, EndedCall},
-    pool::Pool,
-    ready::ReadyCopies,
-};
-use crate::{
-    coordinator::Coordinator,
-    folder::{cleanup::Cleaner, scratch::DiskMonitor},
-    run::idle_memory::IdleMemory,
-    settings::Settings,
-};
+pub use self::saves::{SaveEntries, SaveReport, StoredSave};
+use self::{call::Call, pool::Pool, runner::Runner, saves::Save};
+
+/// The runners that CI jobs hold are safe from eviction, up to 1/N of the store together.
+const HELD_SHARE: u64 = 2;
 
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
@@ -94,34 +87,57 @@ pub trait ClusterProxy: Send + Sync + 'static {
     async fn closed_ranges(&self, token: &str) -> Result<Vec<RangeInclusive<IpAddr>>, String>;
 
     /// The saves of `instance`, as the caller behind `token` reads and writes them.
-    fn saves(&self, token: &str, instance: &InstanceName) -> Arc<dyn SaveStore>;
+    fn saves(&self, token: &str, instance: &InstanceName) -> Arc<dyn SaveEntries>;
 }
 
 /// Receives an invocation id.
 pub type OnBuild = Arc<dyn Fn(String) + Send + Sync>;
 
 /// All runners of a worker, and the parts that they need.
-pub(crate) struct Runners {
-    pub(crate) settings: Settings,
-    pub(crate) sandbox: Arc<dyn Sandbox>,
-    pub(crate) coordinator: Arc<dyn Coordinator>,
-    pub(crate) cleaner: Arc<Cleaner>,
-    pub(crate) disk_monitor: DiskMonitor,
-    pub(crate) store: Arc<dyn ExternalEntries>,
-    pub(crate) proxy: Arc<dyn ClusterProxy>,
-    pub(crate) tasks: TaskGroup,
-    pub(crate) idle_memory: Arc<IdleMemory>,
-    pub(crate) pool: Arc<Pool>,
-    pub(crate) ready: ReadyCopies,
+pub struct Runners {
+    worker: WorkerParts,
+    store: Arc<dyn ExternalEntries>,
+    proxy: Arc<dyn ClusterProxy>,
+    tasks: TaskGroup,
+    pool: Arc<Pool>,
     /// Each upload of a save holds a clone.
-    pub(crate) uploads: Arc<()>,
+    uploads: Arc<()>,
+    /// The latest saves whose warm commands have failed here, each with the reason.
+    warm_failures: Mutex<VecDeque<(Save, String)>>,
+}
+
+#[dyn_async]
+impl CallRunner for Runners {
+    async fn network(&self, loaded: &LoadedAction, grant: &CallGrant) -> Result<Network, String> {
+        self.choose_network(loaded, grant).await
+    }
+
+    async fn run(self: Arc<Self>, call: StagedCall) -> Result<EndedCall, Error> {
+        Call::new(self, call)?.run().await
+    }
+
+    fn states(&self) -> Vec<RunnerState> {
+        self.pool.states()
+    }
+
+    fn unfinished_saves(&self) -> usize {
+        Arc::strong_count(&self.uploads) - 1
+    }
 }
 
 impl Runners {
-    /// Starts the pool's background work. All idle runners end when its task group stops.
-    pub(crate) fn start(self) -> Arc<Self> {
-        self.idle_memory.add(&self.pool);
-        let runners = Arc::new(self);
+    /// Runners count against `store`, reach the cluster through `proxy`, and end when `tasks`
+    /// stops.
+    pub fn start(
+        worker: WorkerParts,
+        store: Arc<dyn ExternalEntries>,
+        proxy: Arc<dyn ClusterProxy>,
+        tasks: &TaskGroup,
+    ) -> Arc<Self> {
+        let pool = Arc::new(Pool::new(worker.settings.job_hold));
+        worker.idle_memory.add(&pool);
+        let (tasks, (uploads, warm_failures)) = (tasks.clone(), Default::default());
+        let runners = Arc::new(Self { worker, store, proxy, tasks, pool, uploads, warm_failures });
         let (this, stop) = (Arc::clone(&runners), runners.tasks.stop());
         runners.tasks.spawn("runners", async move {
             let work = async {
@@ -138,27 +154,33 @@ impl Runners {
         runners
     }
 
-    pub(crate) fn states(&self) -> Vec<RunnerState> {
-        self.pool.states()
-    }
-
-    pub(crate) fn unfinished_saves(&self) -> usize {
-        Arc::strong_count(&self.uploads) - 1
-    }
-
     async fn sweep(&self) {
         loop {
             time::sleep(SWEEP_EVERY).await;
             self.pool.trim();
-            self.idle_memory.trim();
+            self.worker.idle_memory.trim();
+            self.unpin_runners();
         }
+    }
+
+    /// Lets the store evict the idle runners that no CI job holds. It may evict held ones too if
+    /// they would leave too little to the actions.
+    fn unpin_runners(&self) {
+        let mut room = self.store.limit_bytes() / HELD_SHARE;
+        let unpinned = self.pool.of_idle(|runner, is_held| {
+            runner.pin.as_ref()?;
+            let left = room.checked_sub(runner.space.counted_bytes()).filter(|_| is_held);
+            room = left.unwrap_or(room);
+            runner.pin.take_if(|_| left.is_none())
+        });
+        drop(unpinned);
     }
 
     /// Makes the store count what the idle runners have written.
     async fn measure(&self) {
         loop {
             time::sleep(SWEEP_EVERY).await;
-            let unmeasured = self.pool.of_idle(|runner| runner.space.if_changed());
+            let unmeasured = self.pool.of_idle(|runner, _| runner.space.if_changed());
             // The store cannot evict a call's reservation, so all go before any entry grows.
             for space in &unmeasured {
                 space.folder.space_claim().release_all().await;
@@ -166,7 +188,7 @@ impl Runners {
             for space in unmeasured {
                 let has_it = |runner: &Runner| Arc::ptr_eq(&runner.space, &space);
                 if space.account(&*self.store).await {
-                    self.pool.set_disk_bytes(has_it, space.counted_bytes.load(Ordering::Relaxed));
+                    self.pool.set_disk_bytes(has_it, space.counted_bytes());
                 } else if self.pool.remove_idle(has_it).is_some() {
                     tracing::info!("Ended a runner for which --cache_size has no room");
                 }

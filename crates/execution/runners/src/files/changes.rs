@@ -6,7 +6,7 @@ use std::{
     ffi::{CStr, CString},
     fs::{self, File},
     io::{self, Read as _},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use bbb_digest::Function;
@@ -17,15 +17,13 @@ use bbb_git::{
 use bbb_reapi::FileNode;
 use bbb_sandbox_api::remove_tree;
 use bbb_store::{HashedFile, Subtree};
+use bbb_worker::{
+    parts::{BLOCK_BYTES, SharedFolder},
+    untrusted::{FileStamp, clear, deeper, names, open_at, open_folder},
+};
 use rustix::fs::{AtFlags, FileType, OFlags};
 
-use super::{
-    checkout::ReadBlob,
-    deeper,
-    inputs::{FileStamp, PlacedFolder},
-    names, open_at, open_folder,
-};
-use crate::folder::scratch::BLOCK_BYTES;
+use super::{ReadBlob, sync::PlacedFolder};
 
 const MAX_CHANGES: usize = 1_000_000;
 const MAX_REQUEST_BYTES: u64 = 512 << 20;
@@ -37,16 +35,18 @@ const MAX_RULES_BYTES: u64 = 1 << 20;
 const BAZEL_LINK_PREFIX: &str = "bazel-";
 
 /// Where the changes go, and how much space they may take.
-pub(in crate::run) struct ChangesTarget<'a> {
+pub(crate) struct ChangesTarget {
     /// The exec root of the call, in which no command has run.
-    pub(in crate::run) root: &'a Path,
-    pub(in crate::run) max_bytes: u64,
+    pub(crate) root: PathBuf,
+    pub(crate) max_bytes: u64,
+    pub(crate) _folder: SharedFolder,
 }
 
 /// One pass over the checkout.
 struct Search<'a> {
-    request: &'a ChangesRequest,
-    content_folder: &'a Path,
+    request: ChangesRequest,
+    /// Where the changed files are copied to. Without it, the files that were not sent are removed.
+    content_folder: Option<&'a Path>,
     left_bytes: u64,
     /// Those of the current repository, the strongest last, each with the length of its folder.
     rules: Vec<(usize, IgnoreRules)>,
@@ -75,46 +75,43 @@ enum Sent<'a> {
 }
 
 /// Whether the call with this input root asks for its changes.
-pub(in crate::run) fn are_wanted(tree: &Subtree) -> bool {
+pub(crate) fn are_wanted(tree: &Subtree) -> bool {
     request_in(tree).is_some()
+}
+
+/// Before the command of a call that asks for its changes, removes what earlier commands have left
+/// that would count among those. Returns the paths in the home folder.
+pub(super) fn remove_earlier(
+    root: &File,
+    placed: &PlacedFolder,
+    tree: &Subtree,
+    read_blob: &ReadBlob<'_>,
+) -> io::Result<Vec<PathBuf>> {
+    if !are_wanted(tree) {
+        return Ok(Vec::new());
+    }
+    let search = Search::run((root, placed), tree, read_blob, None)?;
+    let checkout = Path::new(&search.request.checkout);
+    Ok(search.changes.iter().map(|(_, change)| checkout.join(&change.path)).collect())
 }
 
 /// Writes the outputs that the request in `tree` asks for. From then on the caller's files are the
 /// truth at the changed paths: the next sync writes or removes each, and reports no undone edit.
 pub(super) fn collect(
-    (root, placed): (&File, &mut PlacedFolder),
+    root: &File,
+    placed: &mut PlacedFolder,
     tree: &Subtree,
     read_blob: &ReadBlob<'_>,
-    target: &ChangesTarget<'_>,
+    target: &ChangesTarget,
 ) -> io::Result<()> {
     let [list, content_folder] =
         [CHANGES_FILE, CHANGED_CONTENT_FOLDER].map(|it| target.root.join(it));
     remove_tree(&list)?;
     remove_tree(&content_folder)?;
     fs::create_dir(&content_folder)?;
-    let request = request_in(tree).filter(|it| it.digest.size_bytes() <= MAX_REQUEST_BYTES);
-    let mut json = Vec::new();
-    read_blob(request.ok_or(io::ErrorKind::FileTooLarge)?.digest, &mut json)?;
-    let request: ChangesRequest = serde_json::from_slice(&json)?;
-    let name = CString::new(&*request.checkout)?;
-    let gone = || io::Error::other("the command has removed the checkout's folder");
-    let placed = placed.folders.get_mut(&name).ok_or_else(gone)?;
-    let mut search = Search {
-        request: &request,
-        content_folder: &content_folder,
-        left_bytes: target.max_bytes,
-        rules: Vec::new(),
-        changes: Vec::new(),
-        touched: Vec::new(),
-    };
-    search.folder(Folder {
-        file: &open_folder(root, &name)?.ok_or_else(gone)?,
-        path: "",
-        sent: tree.child(&request.checkout).map(|it| &**it),
-        placed: Some(placed),
-        is_ignored: false,
-        depth: 0,
-    })?;
+    let copies = Some((&*content_folder, target.max_bytes));
+    let mut search = Search::run((root, placed), tree, read_blob, copies)?;
+    let placed = placed.folders.entry(CString::new(search.request.checkout)?).or_default();
     search.changes.sort_by(|left, right| (left.0, &left.1.path).cmp(&(right.0, &right.1.path)));
     let changes = Vec::from_iter(search.changes.into_iter().map(|(_, change)| change));
     fs::write(list, serde_json::to_vec(&changes)?)?;
@@ -138,7 +135,7 @@ fn hand_over(mut placed: &mut PlacedFolder, path: &str, exists: bool) -> io::Res
             return Ok(());
         }
         placed = placed.folders.entry(folder).or_default();
-        (placed.digest, placed.is_created_by_node) = (None, true);
+        placed.digest = None;
     }
     if exists {
         placed.folders.remove(&name);
@@ -149,7 +146,34 @@ fn hand_over(mut placed: &mut PlacedFolder, path: &str, exists: bool) -> io::Res
     Ok(())
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    /// `copies` is the folder for the changed files, and how many bytes it may get.
+    fn run(
+        (root, placed): (&File, &PlacedFolder),
+        tree: &Subtree,
+        read_blob: &ReadBlob<'_>,
+        copies: Option<(&'a Path, u64)>,
+    ) -> io::Result<Self> {
+        let request = request_in(tree).filter(|it| it.digest.size_bytes() <= MAX_REQUEST_BYTES);
+        let mut json = Vec::new();
+        read_blob(request.ok_or(io::ErrorKind::FileTooLarge)?.digest, &mut json)?;
+        let request: ChangesRequest = serde_json::from_slice(&json)?;
+        let name = CString::new(&*request.checkout)?;
+        let gone = || io::Error::other("the command has removed the checkout's folder");
+        let checkout = Folder {
+            file: &open_folder(root, &name)?.ok_or_else(gone)?,
+            path: "",
+            sent: tree.child(&request.checkout).map(|it| &**it),
+            placed: placed.folders.get(&name),
+            is_ignored: false,
+            depth: 0,
+        };
+        let (content_folder, left_bytes) = copies.unzip();
+        let (left_bytes, (rules, changes, touched)) = (left_bytes.unwrap_or(0), Default::default());
+        let mut search = Self { request, content_folder, left_bytes, rules, changes, touched };
+        search.folder(checkout).map(|()| search)
+    }
+
     fn folder(&mut self, mut folder: Folder<'_>) -> io::Result<()> {
         let Folder { file, path, .. } = folder;
         let parse = |text: &[u8]| (path.len(), IgnoreRules::parse(text));
@@ -197,6 +221,7 @@ impl Search<'_> {
                 let placed = folder.placed.and_then(|it| it.files.get(&name)?.as_ref());
                 let is_left_out = match sent {
                     Some(_) => placed.is_some_and(|it| it.stamp == stamp),
+                    None if is_link_of_bazel(folder.file, &name) => true,
                     None => {
                         (folder.is_ignored || self.ignores(&path, /* is_folder */ false))
                             && !str::from_utf8(&path)
@@ -207,8 +232,16 @@ impl Search<'_> {
                     continue;
                 }
                 let path = text_of(path)?;
+                let Some(copies) = self.content_folder else {
+                    if sent.is_none() {
+                        clear(folder.file, &name)?;
+                        self.add(stamp.mtime, Change { path, content: None })?;
+                    }
+                    continue;
+                };
                 let content = if kind.is_file() {
-                    self.changed_file(folder.file, &name, sent).map_err(|it| naming(&path, &it))?
+                    let changed = self.changed_file((folder.file, &name), sent, copies);
+                    changed.map_err(|it| naming(&path, &it))?
                 } else {
                     changed_symlink(folder.file, &name, sent).map_err(|it| naming(&path, &it))?
                 };
@@ -256,16 +289,16 @@ impl Search<'_> {
     /// Copies a file, unless it is the one that was `sent`.
     fn changed_file(
         &mut self,
-        at: &File,
-        name: &CStr,
+        (at, name): (&File, &CStr),
         sent: Option<Sent<'_>>,
+        content_folder: &Path,
     ) -> io::Result<Option<ChangedContent>> {
         let source = open_at(at, name, OFlags::RDONLY)?;
         let stat = rustix::fs::fstat(&source)?;
         let (size_bytes, is_executable) = (stat.st_size.cast_unsigned(), stat.st_mode & 0o100 != 0);
         let left_bytes = self.left_bytes.checked_sub(size_bytes.saturating_add(BLOCK_BYTES));
         let left_bytes = left_bytes.ok_or(io::ErrorKind::StorageFull)?;
-        let copy = self.content_folder.join("new");
+        let copy = content_folder.join("new");
         io::copy(&mut source.take(size_bytes), &mut File::create(&copy)?)?;
         let digest = HashedFile::hash(Function::Sha256, &copy)?.digest();
         if let Some(Sent::File(node)) = sent
@@ -276,7 +309,7 @@ impl Search<'_> {
         self.left_bytes = left_bytes;
         let hash = digest.hex().as_str().to_owned();
         // The message of one folder could not list them all.
-        let folder = self.content_folder.join(&hash[..2]);
+        let folder = content_folder.join(&hash[..2]);
         fs::create_dir_all(&folder)?;
         fs::rename(copy, folder.join(&hash))?;
         Ok(Some(ChangedContent::File { hash, size_bytes: digest.size_bytes(), is_executable }))
@@ -326,14 +359,14 @@ fn changed_symlink(
     sent: Option<Sent<'_>>,
 ) -> io::Result<Option<ChangedContent>> {
     let target = text_of(rustix::fs::readlinkat(at, name, Vec::new())?.into_bytes())?;
-    let is_left_out = match sent {
-        Some(Sent::Symlink(sent)) => sent == target,
-        Some(Sent::File(_)) => false,
-        None => {
-            name.to_bytes().starts_with(BAZEL_LINK_PREFIX.as_bytes()) && target.starts_with('/')
-        }
-    };
-    Ok((!is_left_out).then_some(ChangedContent::Symlink(target)))
+    let is_same = matches!(sent, Some(Sent::Symlink(sent)) if sent == target);
+    Ok((!is_same).then_some(ChangedContent::Symlink(target)))
+}
+
+fn is_link_of_bazel(at: &File, name: &CStr) -> bool {
+    name.to_bytes().starts_with(BAZEL_LINK_PREFIX.as_bytes())
+        && rustix::fs::readlinkat(at, name, Vec::new())
+            .is_ok_and(|it| it.to_bytes().starts_with(b"/"))
 }
 
 /// The folder's `.gitignore`. Like git, this follows no symlink.

@@ -7,7 +7,7 @@ use std::{
     fs::File,
     hash::{BuildHasher as _, RandomState},
     io::{self, BufWriter, Write as _},
-    path::{Path, PathBuf},
+    path::PathBuf,
     thread,
     time::{Duration, SystemTime},
 };
@@ -19,13 +19,9 @@ use bbb_git::{
 };
 use bbb_sandbox_api::User;
 use bbb_store::Subtree;
-use rustix::fs::OFlags;
+use bbb_worker::untrusted::{FileStamp, clear, create_file, open_folder};
 
-use super::{
-    checkout::ReadBlob,
-    inputs::{FileStamp, PlacedFolder, clear},
-    open_at, open_folder,
-};
+use super::{ReadBlob, sync::PlacedFolder};
 
 /// Enough for a sparse checkout that leaves out a million files.
 const MAX_MANIFEST_BYTES: u64 = 512 << 20;
@@ -99,21 +95,6 @@ impl GitFiles {
             self.0.insert(repository.path, additions);
         }
         Ok(())
-    }
-
-    /// Makes the next sync write `HEAD` and the references again. Build scripts that stamp a
-    /// version watch their times, which are new in a fresh clone.
-    pub(super) fn renew_references(&self, placed: &mut PlacedFolder) {
-        for path in self.0.keys() {
-            let git_folder =
-                path.split('/').chain([".git"]).try_fold(&mut *placed, |placed, name| {
-                    placed.folders.get_mut(&CString::new(name).ok()?)
-                });
-            if let Some(git_folder) = git_folder {
-                git_folder.files.clear();
-                git_folder.folders.remove(c"refs");
-            }
-        }
     }
 
     /// The files that were added, relative to the exec root.
@@ -319,26 +300,26 @@ impl<'a> GitUpdate<'a> {
         let untracked = HashSet::<_>::from_iter(repository.untracked.iter().map(String::as_str));
         let (mut files, mut pending) = (Vec::new(), vec![(String::new(), tree, placed)]);
         while let Some((prefix, tree, placed)) = pending.pop() {
+            let stat = |name: &str| {
+                let written = placed.files.get(&CString::new(name).ok()?)?.as_ref()?;
+                Some(self.file_stat(&written.stamp))
+            };
             for node in &tree.directory().files {
-                let written =
-                    placed.files.get(&CString::new(node.name.as_str())?).and_then(Option::as_ref);
                 files.push(TrackedFile {
                     path: [&prefix, node.name.as_str()].concat(),
                     mode: if node.is_executable { mode::EXECUTABLE } else { mode::FILE },
                     digest: node.digest,
                     link_target: None,
-                    stat: written.map(|it| self.file_stat(&it.stamp)).unwrap_or_default(),
+                    stat: stat(node.name.as_str()).unwrap_or_default(),
                 });
             }
             for node in &tree.directory().symlinks {
-                let path = [&prefix, node.name.as_str()].concat();
-                let stamp = self.link_stamp(&Path::new(&repository.path).join(&path), &node.target);
                 files.push(TrackedFile {
-                    path,
+                    path: [&prefix, node.name.as_str()].concat(),
                     mode: mode::SYMLINK,
                     digest: Digest::of(Function::Sha256, node.target.as_bytes()),
                     link_target: Some(&node.target),
-                    stat: stamp.map(|it| self.file_stat(&it)).unwrap_or_default(),
+                    stat: stat(node.name.as_str()).unwrap_or_default(),
                 });
             }
             for (node, below) in tree.children() {
@@ -353,15 +334,6 @@ impl<'a> GitUpdate<'a> {
         }
         files.retain(|file| !untracked.contains(&*file.path));
         Ok(files)
-    }
-
-    /// `None` unless the symlink at `path` has this target.
-    fn link_stamp(&self, path: &Path, target: &str) -> Option<FileStamp> {
-        let c_string = |part: &Path| CString::new(part.to_str()?).ok();
-        let folder = open_folder(self.root, &c_string(path.parent()?)?).ok()??;
-        let name = c_string(path.file_name()?.as_ref())?;
-        let found = rustix::fs::readlinkat(&folder, &name, Vec::new()).ok()?;
-        FileStamp::at(&folder, &name).filter(|_| found.as_bytes() == target.as_bytes())
     }
 
     const fn file_stat(&self, stamp: &FileStamp) -> FileStat {
@@ -388,10 +360,6 @@ fn existing_folder(at: &File, path: &CStr) -> io::Result<File> {
     Ok(open_folder(at, path)?.ok_or(io::ErrorKind::NotFound)?)
 }
 
-/// An empty file in the place of whatever has the name.
 fn create(at: &File, name: &CStr) -> io::Result<File> {
-    clear(at, name)?;
-    let file = open_at(at, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-    rustix::fs::fchmod(&file, bbb_staging::mode(0o644))?;
-    Ok(file)
+    create_file(at, name, 0o644)
 }

@@ -1,4 +1,4 @@
-//! Encodes the mtimes, modes and hard links that `cache save` stores and `cache restore` applies.
+//! Encodes the mtimes, modes and hard links of a folder that `cache save` or `run --save` stores.
 //! They are a separate blob beside the directory tree, so that folders of equal content keep equal
 //! digests.
 //!
@@ -7,26 +7,43 @@
 
 use std::{
     collections::HashMap,
-    fs::Metadata,
-    os::unix::fs::MetadataExt as _,
+    fs::{File, Metadata, Permissions},
+    io,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     time::{Duration, SystemTime},
 };
 
 use prost::Message as _;
 
-use crate::destination::ModeAndMtime;
-
 /// No encoded item is larger.
-pub(super) const MAX_ITEM_BYTES: u64 = 64;
+pub const MAX_ITEM_BYTES: u64 = 64;
 /// The mode bits that are saved: all but setuid, setgid and the sticky bit.
-pub(super) const PERMISSIONS: u32 = 0o777;
+pub const PERMISSIONS: u32 = 0o777;
 
 /// The attributes of one file, folder or symlink.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Attributes {
-    pub(super) mode_and_mtime: ModeAndMtime,
+pub struct Attributes {
+    /// Those that it is restored with.
+    pub mode_and_mtime: ModeAndMtime,
     /// The index of an earlier item that is the same file.
-    pub(super) hard_link: Option<usize>,
+    pub hard_link: Option<usize>,
+}
+
+/// The permission bits and the modification time of a file or folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ModeAndMtime {
+    /// The permission bits.
+    pub mode: u32,
+    /// The mtime.
+    pub modified: SystemTime,
+}
+
+impl ModeAndMtime {
+    /// Gives both to an open file or folder.
+    pub fn apply(self, file: &File) -> io::Result<()> {
+        file.set_modified(self.modified)?;
+        file.set_permissions(Permissions::from_mode(self.mode))
+    }
 }
 
 #[derive(prost::Message)]
@@ -46,7 +63,8 @@ struct StoredItem {
     hard_link: Option<u32>,
 }
 
-pub(super) fn encode<'a>(items: impl Iterator<Item = &'a Metadata>) -> Vec<u8> {
+/// The blob for the items with this metadata.
+pub fn encode<'a>(items: impl Iterator<Item = &'a Metadata>) -> Vec<u8> {
     let mut inodes = HashMap::new();
     let item = |(index, metadata): (u32, &Metadata)| {
         let is_linked = metadata.is_file() && metadata.nlink() > 1;
@@ -63,7 +81,7 @@ pub(super) fn encode<'a>(items: impl Iterator<Item = &'a Metadata>) -> Vec<u8> {
 }
 
 /// `None` unless the blob has `count` valid items.
-pub(super) fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
+pub fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
     let items = StoredList::decode(blob).ok().filter(|list| list.items.len() == count)?.items;
     let parse = |(index, item): (usize, StoredItem)| {
         let modified = SystemTime::UNIX_EPOCH + Duration::from_nanos(item.modified_ns);
@@ -76,7 +94,8 @@ pub(super) fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
     items.into_iter().enumerate().map(parse).collect()
 }
 
-pub(super) fn since_epoch(time: SystemTime) -> Duration {
+/// Zero for a time before 1970.
+pub fn since_epoch(time: SystemTime) -> Duration {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }
 

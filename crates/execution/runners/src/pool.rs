@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    fmt,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -14,13 +15,17 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_platform::run::CallOptions;
+use bbb_reapi::status::Code;
 use bbb_sandbox_api::{Network, User};
-use bbb_scheduler::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, RunnerState, SPARE};
+use bbb_scheduler::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, Owner, RunnerState};
 use bbb_sync::lock;
+use bbb_worker::{
+    Error,
+    parts::{IdlePool, Need, PoolUsage, Worth},
+};
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{runner::Runner, saves::now_ms};
-use crate::run::idle_memory::{IdlePool, Need, PoolUsage, Worth};
+use crate::{runner::Runner, saves::now_ms};
 
 /// An idle runner ends after this long, as an idle Bazel server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
@@ -32,7 +37,7 @@ const MAX_REMEMBERED_CALLS: usize = 64;
 const MAX_SECRETS: usize = 1024;
 
 /// Names and values.
-pub(super) type SecretSet = BTreeSet<(String, String)>;
+pub(crate) type SecretSet = BTreeSet<(String, String)>;
 
 /// `R` is another type only in tests.
 pub(crate) struct Pool<R = Runner> {
@@ -44,36 +49,43 @@ pub(crate) struct Pool<R = Runner> {
 
 /// Calls share a runner only if this is equal.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct RunnerKey {
-    /// See [`CallGrant::owner`]. That of a spare is followed by the key of its save.
-    pub(super) owner: String,
-    pub(super) image: Option<Digest>,
-    pub(super) host_tools: Option<String>,
-    pub(super) user: User,
-    pub(super) network: Network,
+pub(crate) struct RunnerKey {
+    pub(crate) owner: Owner,
+    pub(crate) image: Option<Digest>,
+    pub(crate) host_tools: Option<String>,
+    pub(crate) user: User,
+    pub(crate) network: Network,
 }
 
 /// A call that needs a runner.
-pub(super) struct Wanted<'a> {
-    pub(super) key: RunnerKey,
-    pub(super) id: &'a str,
-    pub(super) grant: &'a CallGrant,
-    pub(super) options: &'a CallOptions,
-    pub(super) secrets: SecretSet,
+pub(crate) struct Wanted<'a> {
+    pub(crate) key: RunnerKey,
+    pub(crate) id: &'a str,
+    pub(crate) grant: &'a CallGrant,
+    pub(crate) options: &'a CallOptions,
+    pub(crate) secrets: SecretSet,
     /// What lists show of it.
-    pub(super) state: RunnerState,
+    pub(crate) state: RunnerState,
 }
 
 /// What a call gets.
-pub(super) enum Found<R> {
+pub(crate) enum Found<R> {
     /// Its job's runner.
-    Own {
-        runner: R,
-        has_previous_call: bool,
-    },
+    Own(R),
     /// A runner with the files and processes of another job.
     OfAnotherJob(R),
-    Nothing,
+    /// With the reason, if other jobs of the caller have runners here.
+    Nothing(Option<&'static str>),
+}
+
+/// Why a call lacks the files of its job's earlier calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    Gone,
+    Busy,
+    OtherRunner,
+    Damaged,
+    TooManyProcesses,
 }
 
 struct Entry<R> {
@@ -101,15 +113,16 @@ struct Claim {
 }
 
 /// A call's entry in the pool. Dropping it removes the entry, unless its runner is back.
-pub(super) struct BusyEntry<R = Runner> {
+pub(crate) struct BusyEntry<R = Runner> {
     pool: Arc<Pool<R>>,
     id: u64,
     /// The values of all secrets that the runner has had.
-    pub(super) secret_values: Vec<String>,
-    /// Whether another call has the job's runner.
-    pub(super) is_beside_another: bool,
+    pub(crate) secret_values: Vec<String>,
+    pub(crate) loss: Option<Loss>,
+    /// Whether the runner has another image or other tools than a new one would get.
+    pub(crate) is_outdated: bool,
     /// Resolves when the caller is revoked.
-    pub(super) revoked: oneshot::Receiver<()>,
+    pub(crate) revoked: oneshot::Receiver<()>,
 }
 
 impl<R> Pool<R> {
@@ -118,53 +131,66 @@ impl<R> Pool<R> {
         Self { entries: Mutex::default(), last_id: AtomicU64::new(0), hold }
     }
 
-    pub(super) fn states(&self) -> Vec<RunnerState> {
+    pub(crate) fn states(&self) -> Vec<RunnerState> {
         let state =
             |it: &Entry<R>| RunnerState { is_held: it.is_held(self.hold), ..it.state.clone() };
         lock(&self.entries).iter().map(state).collect()
     }
 
     /// Registers a call, and gives it its job's runner, or else the free one that was used last.
-    pub(super) fn take(self: &Arc<Self>, wanted: Wanted<'_>) -> (BusyEntry<R>, Found<R>) {
+    /// A step of a CI job gets nothing but the runner of the job's earlier steps.
+    pub(crate) fn take(
+        self: &Arc<Self>,
+        wanted: Wanted<'_>,
+    ) -> Result<(BusyEntry<R>, Found<R>), Loss> {
         let mut entries = lock(&self.entries);
         let is_fresh = wanted.options.is_fresh;
         if is_fresh {
             entries.retain(|entry| entry.idle.is_none() || !entry.is_own(&wanted));
             entries.iter_mut().filter(|entry| entry.is_own(&wanted)).for_each(Entry::leave_job);
         }
-        let own = entries.iter().rposition(|entry| entry.is_own(&wanted));
-        let mut busy_own = own.map(|index| &mut entries[index]).filter(|it| it.idle.is_none());
-        let is_beside_another = busy_own.is_some();
-        // The job's next call returns to that runner, and need not be told of this one again.
-        busy_own.iter_mut().flat_map(|it| &mut it.job).for_each(|job| job.remember(wanted.id));
-        let is_free = |entry: &Entry<R>| {
-            entry.key == wanted.key
-                && entry.secrets == wanted.secrets
-                && entry.idle.is_some()
-                && !entry.is_held(self.hold)
-        };
-        let own = own.filter(|_| !is_beside_another);
+        let mut own = entries.iter().rposition(|entry| entry.is_own(&wanted));
+        let loss = wanted.loss(own.map(|index| &entries[index]));
+        if let Some(loss) = loss.filter(|_| wanted.options.is_of_ci) {
+            return Err(loss);
+        }
+        if let Some(busy) = own.take_if(|_| loss == Some(Loss::Busy)) {
+            // The job's next call returns to that runner, and need not be told of this one again.
+            entries[busy].job.iter_mut().for_each(|job| job.remember(wanted.id));
+        }
+        let is_free = |entry: &Entry<R>| entry.obstacle(&wanted, self.hold).is_none();
         let warm = own.or_else(|| entries.iter().rposition(is_free).filter(|_| !is_fresh));
-        let warm = warm.map(|index| entries.remove(index));
         let (_keeps_call, revoked) = oneshot::channel();
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let mut entry = Entry::new(id, &wanted, _keeps_call);
-        let found = warm.map_or(Found::Nothing, |warm| entry.follow(warm, own.is_some(), &wanted));
-        if is_beside_another {
+        let found = match warm {
+            Some(index) => entry.follow(entries.remove(index), own.is_some(), &wanted),
+            None => {
+                let latest = entries.iter().rfind(|other| other.key.owner == wanted.key.owner);
+                let why = latest.and_then(|other| other.obstacle(&wanted, self.hold));
+                Found::Nothing(why.filter(|_| !is_fresh))
+            }
+        };
+        if loss == Some(Loss::Busy) {
             entry.leave_job();
         }
         let secret_values = entry.secrets.iter().map(|(_, value)| value.clone()).collect();
+        let (pool, is_outdated) = (Arc::clone(self), entry.key != wanted.key);
         entries.push(entry);
-        (BusyEntry { pool: Arc::clone(self), id, secret_values, is_beside_another, revoked }, found)
+        Ok((BusyEntry { pool, id, secret_values, loss, is_outdated, revoked }, found))
     }
 
-    /// What `of` returns for each idle runner.
-    pub(super) fn of_idle<T>(&self, of: impl Fn(&R) -> Option<T>) -> Vec<T> {
-        lock(&self.entries).iter().filter_map(|entry| of(&entry.idle.as_ref()?.0)).collect()
+    /// What `of` returns for each idle runner and for whether its job holds it, the newest first.
+    pub(crate) fn of_idle<T>(&self, mut of: impl FnMut(&mut R, bool) -> Option<T>) -> Vec<T> {
+        let of_entry = |entry: &mut Entry<R>| {
+            let is_held = entry.is_held(self.hold);
+            of(&mut entry.idle.as_mut()?.0, is_held)
+        };
+        lock(&self.entries).iter_mut().rev().filter_map(of_entry).collect()
     }
 
     /// Notes the size of the idle runner that `is_meant` accepts, for lists.
-    pub(super) fn set_disk_bytes(&self, is_meant: impl Fn(&R) -> bool, bytes: u64) {
+    pub(crate) fn set_disk_bytes(&self, is_meant: impl Fn(&R) -> bool, bytes: u64) {
         for entry in lock(&self.entries).iter_mut() {
             if entry.idle.as_ref().is_some_and(|(runner, _)| is_meant(runner)) {
                 entry.state.disk_bytes = bytes;
@@ -173,30 +199,30 @@ impl<R> Pool<R> {
     }
 
     /// Removes the idle runner that `is_meant` accepts.
-    pub(super) fn remove_idle(&self, is_meant: impl Fn(&R) -> bool) -> Option<R> {
+    pub(crate) fn remove_idle(&self, is_meant: impl Fn(&R) -> bool) -> Option<R> {
         let mut entries = lock(&self.entries);
         let has_it = |entry: &Entry<R>| entry.idle.as_ref().is_some_and(|(it, _)| is_meant(it));
         let index = entries.iter().position(has_it)?;
         entries.remove(index).idle.map(|(runner, _)| runner)
     }
 
-    pub(super) fn tokens(&self) -> Vec<String> {
+    pub(crate) fn tokens(&self) -> Vec<String> {
         lock(&self.entries).iter().map(|entry| entry.token.clone()).collect()
     }
 
     /// The tokens of the runners with this network.
-    pub(super) fn tokens_with(&self, network: Network) -> Vec<String> {
+    pub(crate) fn tokens_with(&self, network: Network) -> Vec<String> {
         let entries = lock(&self.entries);
         entries.iter().filter(|it| it.key.network == network).map(|it| it.token.clone()).collect()
     }
 
     /// Ends the runners whose token `is_meant` accepts, also in the middle of a call.
-    pub(super) fn end_those_of(&self, is_meant: impl Fn(&str) -> bool) {
+    pub(crate) fn end_those_of(&self, is_meant: impl Fn(&str) -> bool) {
         lock(&self.entries).retain(|entry| !is_meant(&entry.token));
     }
 
     /// Ends the idle runners that have expired, and those above the limits on their number.
-    pub(super) fn trim(&self) {
+    pub(crate) fn trim(&self) {
         let mut entries = lock(&self.entries);
         entries.retain(|it| it.idle.as_ref().is_none_or(|(_, at)| at.elapsed() < IDLE_TIMEOUT));
         loop {
@@ -269,7 +295,7 @@ impl<R> Entry<R> {
     fn follow(&mut self, warm: Self, is_own: bool, wanted: &Wanted<'_>) -> Found<R> {
         self.state.memory_bytes = warm.state.memory_bytes;
         self.state.disk_bytes = warm.state.disk_bytes;
-        let Some((runner, _)) = warm.idle else { return Found::Nothing };
+        let Some((runner, _)) = warm.idle else { return Found::Nothing(None) };
         let Some(mut claim) = warm.job.filter(|_| is_own) else {
             return Found::OfAnotherJob(runner);
         };
@@ -278,22 +304,36 @@ impl<R> Entry<R> {
         }
         self.secrets.extend(warm.secrets);
         self.state.job_calls = warm.state.job_calls.saturating_add(1);
-        let previous = &wanted.options.previous_call;
-        let has_previous_call = previous.as_ref().is_none_or(|id| claim.calls.contains(id));
+        self.key = warm.key;
         claim.checkout = claim.checkout.filter(|checkout| *checkout == wanted.grant.checkout);
         claim.remember(wanted.id);
         self.job = Some(claim);
-        Found::Own { runner, has_previous_call }
+        Found::Own(runner)
     }
 
     /// Others with the same token may know a job's name. So a call with other secrets than the
     /// runner's must also come from the job's checkout.
     fn is_own(&self, wanted: &Wanted<'_>) -> bool {
         let Some(Claim { job, checkout, .. }) = &self.job else { return false };
-        self.key == wanted.key
+        // A CI job goes on in its runner if a tag moves or the worker's tools are updated.
+        let is_alike = self.key.owner == wanted.key.owner && self.key.network == wanted.key.network;
+        (self.key == wanted.key || is_alike && (wanted.options.is_of_ci || self.is_spare()))
             && *job == wanted.options.job
             && self.secrets.len() <= MAX_SECRETS
             && (self.secrets == wanted.secrets || checkout.as_ref() == Some(&wanted.grant.checkout))
+    }
+
+    /// Why the runner cannot pass to the job of `wanted`.
+    fn obstacle(&self, wanted: &Wanted<'_>, hold: Duration) -> Option<&'static str> {
+        if self.key != wanted.key {
+            Some("the runner of an earlier job has another image, other tools or another network")
+        } else if self.secrets != wanted.secrets {
+            Some("the runner of an earlier job has had other secrets")
+        } else if self.idle.is_none() || self.is_held(hold) {
+            Some("the runner of an earlier job is still busy or held")
+        } else {
+            None
+        }
     }
 
     fn leave_job(&mut self) {
@@ -302,7 +342,8 @@ impl<R> Entry<R> {
     }
 
     fn is_held(&self, hold: Duration) -> bool {
-        self.job.as_ref().is_some_and(|claim| !claim.job.is_empty())
+        self.job.is_some()
+            && !self.is_spare()
             && self.idle.as_ref().is_some_and(|(_, since)| since.elapsed() < hold)
     }
 
@@ -314,7 +355,41 @@ impl<R> Entry<R> {
     }
 
     fn is_spare(&self) -> bool {
-        self.key.owner.starts_with(SPARE)
+        self.key.owner == Owner::Spare
+    }
+}
+
+impl Wanted<'_> {
+    /// What the call lacks, if this is the runner of its job.
+    fn loss<R>(&self, own: Option<&Entry<R>>) -> Option<Loss> {
+        if own.is_some_and(|own| own.idle.is_none()) {
+            return Some(Loss::Busy);
+        }
+        let previous = self.options.previous_call.as_ref().filter(|_| !self.options.is_fresh)?;
+        match own.and_then(|own| own.job.as_ref()) {
+            Some(claim) => (!claim.calls.contains(previous)).then_some(Loss::OtherRunner),
+            None => Some(Loss::Gone),
+        }
+    }
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self {
+            Self::Gone => "this job's runner has ended, is busy or has another image or platform",
+            Self::Busy => "another call has this job's runner",
+            Self::OtherRunner => "this job's previous call had another runner",
+            Self::Damaged => "this job's runner has lost files or processes",
+            Self::TooManyProcesses => "this job's runner cannot start another process",
+        };
+        write!(f, "{why}, so the files of its earlier steps are not here")
+    }
+}
+
+impl From<Loss> for Error {
+    fn from(loss: Loss) -> Self {
+        let remedy = "Run the job again, or give --fresh to a step that needs no earlier one";
+        Self::Refused(Code::FailedPrecondition, format!("{loss}. {remedy}"))
     }
 }
 
@@ -327,13 +402,13 @@ impl Claim {
 
 impl<R> BusyEntry<R> {
     /// Returns a function that changes what lists show of the runner.
-    pub(super) fn state_updater(&self) -> impl Fn(&dyn Fn(&mut RunnerState)) + use<R> {
+    pub(crate) fn state_updater(&self) -> impl Fn(&dyn Fn(&mut RunnerState)) + use<R> {
         let (pool, id) = (Arc::clone(&self.pool), self.id);
         move |change| pool.update(id, |entry| change(&mut entry.state))
     }
 
     /// Keeps a suspended runner for later calls, if the limits allow it.
-    pub(super) fn put_back(self, runner: R, memory_bytes: u64) {
+    pub(crate) fn put_back(self, runner: R, memory_bytes: u64) {
         self.pool.update(self.id, |entry| {
             entry.state.is_busy = false;
             entry.state.memory_bytes = memory_bytes;

@@ -1,4 +1,4 @@
-//! Prepares a *spare*: a runner that has the caches of the latest shared save, has run its warm
+//! Prepares a *spare*: a runner that has the files of the latest shared save, has run its warm
 //! command, and waits for one job of any caller who may read that save.
 //!
 //! The cluster asks for it with the action of the call that has made the save. A spare has no
@@ -13,19 +13,19 @@ use std::{
 use bbb_platform::run::{CLUSTER_PORT, HOME};
 use bbb_reapi::status::Code;
 use bbb_sandbox_api::{Exit, Status};
-use bbb_scheduler::{Progress, SPARE};
+use bbb_scheduler::Progress;
+use bbb_sync::lock;
+use bbb_worker::{
+    EndedCall, Error, FinishedCommand,
+    parts::{FolderPart, blocking_io, killed},
+};
 
-use super::{
-    call::{BusyRunner, Call, EndedCall, ResultSender},
+use crate::{
+    call::{BusyRunner, Call, ResultSender},
     command::{CommandEnd, NoEnd},
     pool::BusyEntry,
     runner::Runner,
     saves::Save,
-};
-use crate::{
-    error::{Error, blocking_io},
-    folder::parts::FolderPart,
-    run::{FinishedCommand, killed},
 };
 
 /// The flags by which the runner's Bazel would need more than the permission `read`.
@@ -37,27 +37,33 @@ const MAX_READ_BYTES: u64 = 64 << 10;
 /// How much of that error a caller sees.
 const MAX_LINE_BYTES: usize = 200;
 
+/// More than the saves that have spares.
+const MAX_WARM_FAILURES: usize = 32;
+
 impl Call {
-    pub(super) async fn prepare_spare(
+    pub(crate) async fn prepare_spare(
         mut self,
         sender: &mut ResultSender,
     ) -> Result<EndedCall, Error> {
         let refused = |why: String| Error::Refused(Code::FailedPrecondition, why);
         let save = self.save_to_start_from().await.map_err(refused)?;
-        let save = save.filter(|save| save.description.action == self.action_mark());
-        let save =
-            save.ok_or_else(|| refused("the latest save is not that of this action".into()))?;
-        if !self.has_space_for_spare(&save) {
-            return Err(refused("the spares would take too much of --cache_size".into()));
+        if save.description.action != self.action_mark() {
+            return Err(refused("the latest save is not that of this action".into()));
         }
-        // No job holds a spare, and it replaces the spare of an earlier save.
-        (self.options.job, self.options.is_fresh) = (String::new(), true);
+        let too_large = || refused("the spares would take too much of --cache_size".into());
+        // The runner has each sent file in its checkout and in its repository.
+        let estimate = save.stored.content_bytes.saturating_add(2 * self.tree.totals().bytes);
+        if !self.has_space_for_spare(&save, estimate) {
+            return Err(too_large());
+        }
+        // It replaces the spare of an earlier save with this key.
+        (self.options.job, self.options.is_fresh) = (save.key.clone(), true);
+        self.options.is_of_ci = false;
         self.options.kept_paths.clone_from(&save.description.kept_paths);
         self.options.stdin_log = None;
-        let mut wanted = self.wanted();
-        wanted.key.owner = format!("{SPARE} {}", save.key);
-        let (mut entry, _nothing) = self.runners.pool.take(wanted);
-        let mut busy = self.copy_of_save(&save).await.map_err(refused)?;
+        let (mut entry, _nothing) = self.runners.pool.take(self.wanted())?;
+        let mut busy =
+            self.start_runner(Some(&save)).await.map_err(|error| refused(error.cause()))?;
         tokio::select! {
             biased;
             () = sender.closed() => return Err(refused("the call was cancelled".into())),
@@ -68,30 +74,38 @@ impl Call {
             exit = self.warm((&mut entry, &mut busy), sender).await?;
         }
         if exit.has_passed() && !sender.is_closed() {
+            let space = &busy.runner.space;
+            space.folder.space_claim().release_all().await;
+            if !space.account(&*self.runners.store).await
+                || !self.has_space_for_spare(&save, space.counted_bytes())
+            {
+                return Err(too_large());
+            }
             busy.runner.lineage.spare_of = Some(save);
             self.release(entry, busy).await;
         } else if !sender.is_closed() {
-            self.runners.ready.note_warm_failure(&save, self.warm_failure(&exit));
+            let why = self.warm_failure(&exit);
+            let mut failures = lock(&self.runners.warm_failures);
+            failures.push_front((save, why));
+            failures.truncate(MAX_WARM_FAILURES);
         }
         let finished = FinishedCommand::new(self.prepared, HOME.into(), exit);
         Ok(EndedCall { finished, live_logs: None })
     }
 
     /// Takes the spare of `save` out of the pool.
-    pub(super) fn take_spare(&self, save: &Save) -> Option<Runner> {
-        self.runners.pool.remove_idle(|runner| {
-            runner.lineage.spare_of.as_ref().is_some_and(|it| it.is_same_as(save))
-        })
+    pub(crate) fn take_spare(&self, save: &Save) -> Option<Runner> {
+        self.runners.pool.remove_idle(|runner| runner.lineage.spare_of.as_ref() == Some(save))
     }
 
     /// All spares together have no more than the largest save may have.
-    fn has_space_for_spare(&self, save: &Save) -> bool {
-        let others = self.runners.pool.of_idle(|runner| {
-            let other = runner.lineage.spare_of.as_ref().filter(|it| it.key != save.key)?;
-            Some(other.stored.content_bytes)
+    fn has_space_for_spare(&self, save: &Save, bytes: u64) -> bool {
+        let others = self.runners.pool.of_idle(|runner, _| {
+            runner.lineage.spare_of.as_ref().filter(|other| other.key != save.key)?;
+            Some(runner.space.counted_bytes())
         });
-        let bytes = others.into_iter().fold(save.stored.content_bytes, u64::saturating_add);
-        bytes <= self.runners.save_limits().bytes
+        others.into_iter().fold(bytes, u64::saturating_add)
+            <= self.runners.empty_save().max_disk_bytes
     }
 
     async fn warm(

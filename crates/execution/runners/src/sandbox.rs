@@ -14,30 +14,29 @@ use bbb_platform::run::{CLUSTER_PORT, HOME};
 use bbb_sandbox_api::{
     ExecRoot, Limits, LoopbackPort, Network, OpenFolders, Request, Session, remove_tree,
 };
+use bbb_worker::{
+    Error,
+    parts::{FolderPart, SANDBOX_GRACE, SharedFolder, action_limits, blocking_io, within},
+};
 use futures::FutureExt as _;
 use tokio::{
     net::TcpListener,
     sync::{mpsc, oneshot},
 };
 
-use super::{caches::BAZEL_SERVER, call::Call};
 use crate::{
-    error::{Error, blocking_io, within},
-    folder::{cleanup::SharedFolder, parts::FolderPart},
-    run::{
-        SANDBOX_GRACE,
-        persistent::root::leftovers::{KeptPaths, Sweep, unkept_paths},
-        sandbox_config::action_limits,
-    },
+    call::Call,
+    files::sweep::{Sweep, list_unkept},
+    kept::{BAZEL_SERVER, KeptPaths},
 };
 
 const END_JOB: &str = "end the processes of a job";
 
 /// Dropping it kills its processes.
-pub(super) struct RunnerSandbox {
-    pub(super) session: Box<dyn Session>,
+pub(crate) struct RunnerSandbox {
+    pub(crate) session: Box<dyn Session>,
     /// Listens on [`CLUSTER_PORT`] inside the sandbox.
-    pub(super) listener: TcpListener,
+    pub(crate) listener: TcpListener,
     network: Network,
     limits: Limits,
     /// What the sandbox itself has added to the image.
@@ -54,7 +53,7 @@ struct Guard {
 
 impl RunnerSandbox {
     /// Starts a sandbox in `folder`, with the image, user, network and memory of `call`.
-    pub(super) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
+    pub(crate) async fn start(call: &Call, folder: &SharedFolder) -> Result<Self, Error> {
         // The processes of a spare can go on only in a sandbox that gets its job's network later.
         if call.grant.is_spare()
             && call.options.warm_command.is_some()
@@ -96,19 +95,19 @@ impl RunnerSandbox {
                 log,
             )
         };
-        let session = runners.sandbox.open_session(request).await;
+        let session = runners.worker.sandbox.open_session(request).await;
         let session = session.map_err(|error| Error::fault(WHAT, error))?;
         let listener = listeners.try_recv().map_err(|error| Error::fault(WHAT, error))?;
         let listener =
             listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener));
         let listener = listener.map_err(|error| Error::fault(WHAT, error))?;
-        let mount_points = changes_of_image(folder, call.kept_paths(&[])).await?;
+        let mount_points = changes_of_image(folder, call.kept_paths()).await?;
         Ok(Self { session, listener, network, limits, mount_points, all_exited })
     }
 
-    /// Leaves only Bazel's servers running, and the image as it was apart from its caches. Also
+    /// Leaves only Bazel's servers running, and the image as it was apart from what is kept. Also
     /// returns the paths that the job of `call` takes over.
-    pub(super) async fn end_job(
+    pub(crate) async fn end_job(
         mut self,
         call: &Call,
         folder: &SharedFolder,
@@ -119,7 +118,8 @@ impl RunnerSandbox {
         };
         let survivors = within("ending a job", SANDBOX_GRACE, ending).await?;
         let servers = &survivors.command_lines;
-        let kept = call.kept_paths(servers);
+        let mut kept = call.kept_paths();
+        servers.iter().for_each(|server| kept.add_bazel_server(server));
         if !servers.is_empty()
             && !survivors.has_shared_memory
             && changes_of_image(folder, kept.clone()).await?.is_subset(&self.mount_points)
@@ -148,15 +148,15 @@ impl RunnerSandbox {
     }
 
     /// Kills all processes, and waits for their end.
-    pub(super) async fn end(self) {
+    pub(crate) async fn end(self) {
         drop(self.session);
         let _dropped = self.all_exited.await;
     }
 }
 
 fn limits_of(Call { runners, prepared, .. }: &Call) -> Limits {
-    let enforcement = runners.sandbox.features().limits;
-    action_limits(runners.settings.limits, &prepared.loaded.options, enforcement)
+    let enforcement = runners.worker.sandbox.features().limits;
+    action_limits(runners.worker.settings.limits, &prepared.loaded.options, enforcement)
 }
 
 /// The paths at which commands have changed the image, outside of `kept`.
@@ -167,15 +167,16 @@ async fn changes_of_image(
     let Ok(upper) = File::open(folder.part(FolderPart::ImageUpper)) else {
         return Ok(BTreeSet::new());
     };
-    blocking_io("list the changes of an image", move || unkept_paths(&upper, &kept)).await
+    let mut unkept = BTreeSet::new();
+    let list = move || list_unkept((&upper, "/".as_ref()), &kept, &mut unkept).map(|()| unkept);
+    blocking_io("list the changes of an image", list).await
 }
 
 /// Gives the image a new overlay that holds only what is `kept`. The kernel may still be unmounting
 /// the old one, whose own folders are therefore not used again.
 fn reset_image(folder: &SharedFolder, kept: &KeptPaths) -> io::Result<()> {
     let upper = folder.part(FolderPart::ImageUpper);
-    let sweep = Sweep { open: &OpenFolders::default(), keeps_tagged: false };
-    sweep.run_on_layer(&File::open(&upper)?, kept)?;
+    Sweep { kept, open: &OpenFolders::default() }.run(&File::open(&upper)?, "/".as_ref(), None)?;
     let old = upper.with_extension("old");
     fs::rename(&upper, &old)?;
     remove_tree(&folder.part(FolderPart::ImageWork))?;

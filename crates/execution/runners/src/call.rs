@@ -6,72 +6,69 @@
 
 use std::{
     fs::File,
-    io::Write as _,
+    io::{self, Write},
     sync::{Arc, atomic::Ordering},
 };
 
-use bbb_disk::ExternalPin;
+use bbb_digest::Digest;
 use bbb_platform::run::{CallOptions, HOME};
-use bbb_reapi::status::Code;
+use bbb_reapi::{Invalid, status::Code};
+use bbb_sandbox_api::ExecRoot;
 use bbb_scheduler::{CallGrant, Progress, RunnerState};
 use bbb_store::Subtree;
 use bbb_sync::{lock, with_causes};
-use tokio::{sync::oneshot, time};
-
-use super::{
-    Runners,
-    caches::kept_paths,
-    command::{CommandEnd, NoEnd},
-    pool::{BusyEntry, Found, RunnerKey, Wanted},
-    runner::Runner,
+use bbb_worker::{
+    EndedCall, Error, FinishedCommand, Note, PreparedAction, RetryCause, StagedCall, TaskReporter,
+    parts::{MonitoredAction, SANDBOX_GRACE, blocking_io},
 };
+use tokio::{runtime::Handle, sync::oneshot, time};
+
 use crate::{
-    coordinator::LiveLogs,
-    error::{Error, RetryCause, blocking},
-    executor::TaskReporter,
-    folder::scratch::MonitoredAction,
-    note::Note,
-    run::{FinishedCommand, SANDBOX_GRACE, persistent::root::leftovers::KeptPaths},
-    stage::prepared::PreparedAction,
+    Runners,
+    command::{CommandEnd, NoEnd},
+    files::{
+        changes::{self, ChangesTarget},
+        outputs,
+    },
+    kept::KeptPaths,
+    origin::Source,
+    pool::{BusyEntry, Loss, RunnerKey, Wanted},
+    runner::{Runner, copy_blob},
 };
 
 /// How much of a repository's name lists show.
 const MAX_NAME_BYTES: usize = 256;
 
-/// A call that is ready for its runner.
+/// A [`StagedCall`] with its options.
 pub(crate) struct Call {
     pub(crate) runners: Arc<Runners>,
-    /// Has the image, the logs and an exec root for the outputs, but no inputs.
     pub(crate) prepared: PreparedAction,
-    /// The files that the caller has sent.
     pub(crate) tree: Arc<Subtree>,
     pub(crate) grant: Arc<CallGrant>,
     pub(crate) options: CallOptions,
-    /// Why the command has no network, if it has none.
     pub(crate) network_refusal: Option<String>,
     pub(crate) report: TaskReporter,
 }
 
-/// A call whose command has ended.
-pub(crate) struct EndedCall {
-    pub(crate) finished: FinishedCommand,
-    pub(crate) live_logs: Option<Box<dyn LiveLogs>>,
-}
-
 /// Closed once nobody waits for the call.
-pub(super) type ResultSender = oneshot::Sender<Result<EndedCall, Error>>;
+pub(crate) type ResultSender = oneshot::Sender<Result<EndedCall, Error>>;
 
 /// A runner during a call.
-pub(super) struct BusyRunner {
-    pub(super) runner: Runner,
-    pub(super) monitored: MonitoredAction,
-    /// Whether an earlier call has had it, also one that has prepared it as a spare.
-    pub(super) is_warm: bool,
-    pub(super) was_spare: bool,
-    pub(super) _pin: ExternalPin,
+pub(crate) struct BusyRunner {
+    pub(crate) runner: Runner,
+    pub(crate) monitored: MonitoredAction,
+    pub(crate) source: Source,
 }
 
 impl Call {
+    pub(crate) fn new(runners: Arc<Runners>, call: StagedCall) -> Result<Self, Error> {
+        let StagedCall { prepared, tree, grant, network_refusal, report } = call;
+        let options = prepared.loaded.options.call.clone();
+        let options =
+            options.ok_or_else(|| Invalid::new("platform", "does not describe a call"))?;
+        Ok(Self { runners, prepared, tree, grant, options, network_refusal, report })
+    }
+
     /// Runs the call. Dropping the future interrupts its command.
     pub(crate) async fn run(self) -> Result<EndedCall, Error> {
         let (mut sender, result) = oneshot::channel();
@@ -89,7 +86,7 @@ impl Call {
     }
 
     async fn serve(mut self, sender: &mut ResultSender) -> Result<EndedCall, Error> {
-        let (mut entry, found) = self.runners.pool.take(self.wanted());
+        let (mut entry, found) = self.runners.pool.take(self.wanted())?;
         let mut busy = self.updated_runner(&entry, found).await?;
         tokio::select! {
             biased;
@@ -100,13 +97,15 @@ impl Call {
             () = self.report.wait_for_slot() => {}
         }
         let files = [self.prepared.stdout(), self.prepared.stderr()];
-        let live_logs = self.runners.coordinator.begin_logs(self.prepared.task(), files);
+        let live_logs = self.runners.worker.coordinator.begin_logs(self.prepared.task(), files);
         self.report.progress(Progress::Running);
         let mut ended = self.run_command((&mut entry, &mut busy), sender).await;
-        if matches!(ended, Err(NoEnd::NotStarted(_))) && busy.is_warm {
+        if matches!(ended, Err(NoEnd::NotStarted(_))) && busy.source != Source::New {
+            let loss = (busy.source == Source::OwnJob).then_some(Loss::TooManyProcesses);
             drop(busy);
-            self.say("the runner cannot start another process, and is replaced")?;
-            busy = self.updated_runner(&entry, Found::Nothing).await?;
+            self.accept_loss(loss)?;
+            let why = "the earlier runner could not start another process";
+            busy = self.new_runner(Some(why)).await?;
             ended = self.run_command((&mut entry, &mut busy), sender).await;
         }
         // From here on, no error may lead to another attempt.
@@ -132,8 +131,7 @@ impl Call {
             exit.has_passed() && own_failure.is_none() && causes.is_empty() && !sender.is_closed();
         busy.runner.lineage.note_call(&self.options, has_passed);
         if self.options.saves {
-            let has_had_secret = !entry.secret_values.is_empty();
-            let line = self.save(&mut busy.runner, has_passed, has_had_secret).await;
+            let line = self.save(&entry, &mut busy.runner, has_passed).await;
             // The verdict does not depend on the save.
             let _ = self.say(&line);
         }
@@ -141,11 +139,12 @@ impl Call {
             self.release(entry, busy).await;
         }
         self.prepared.notes.extend(causes.into_iter().map(Note::Cause));
-        let finished = FinishedCommand::new(self.prepared, HOME.into(), exit);
-        Ok(EndedCall { finished: FinishedCommand { own_failure, ..finished }, live_logs })
+        let mut finished = FinishedCommand::new(self.prepared, HOME.into(), exit);
+        finished.own_failure = own_failure;
+        Ok(EndedCall { finished, live_logs })
     }
 
-    pub(super) fn wanted(&self) -> Wanted<'_> {
+    pub(crate) fn wanted(&self) -> Wanted<'_> {
         let Self { prepared, grant, options, .. } = self;
         let (image, submission) = (prepared.image.as_ref(), &prepared.task().submission);
         let key = RunnerKey {
@@ -167,13 +166,18 @@ impl Call {
         Wanted { key, id: &submission.invocation, grant, options, secrets, state }
     }
 
-    /// What this call's job takes over, if Bazel's servers with these command lines live on.
-    pub(super) fn kept_paths(&self, bazel_servers: &[Vec<String>]) -> KeptPaths {
-        kept_paths(self.prepared.environment(), &self.options.kept_paths, bazel_servers)
+    /// What this call's job inherits.
+    pub(crate) fn kept_paths(&self) -> KeptPaths {
+        self.inherited_with(&self.options.kept_paths)
+    }
+
+    /// What a job like this one inherits if it has `named` these paths.
+    pub(crate) fn inherited_with(&self, named: &[String]) -> KeptPaths {
+        KeptPaths::new(&Vec::from_iter(self.prepared.environment()), named)
     }
 
     /// Adds a line to the command's stderr, while the command does not run.
-    pub(super) fn say(&self, line: &str) -> Result<(), Error> {
+    pub(crate) fn say(&self, line: &str) -> Result<(), Error> {
         let line = format!("buildbuildbuild: {}\n", line.replace(char::is_control, " "));
         let stderr = File::options().append(true).open(self.prepared.stderr());
         let written = stderr.and_then(|mut file| file.write_all(line.as_bytes()));
@@ -182,37 +186,57 @@ impl Call {
 
     /// Copies the named outputs to the exec root, where they are collected like any action's.
     async fn copy_outputs(&self, busy: &BusyRunner) -> Result<(), Error> {
-        const WHAT: &str = "copy the outputs";
-        let PreparedAction { loaded, folder, root: exec_root, .. } = &self.prepared;
+        let (loaded, target) = (Arc::clone(&self.prepared.loaded), self.target(busy));
         if loaded.command.outputs.iter().next().is_none() {
             return Ok(());
         }
-        let (loaded, folder, exec_root) =
-            (Arc::clone(loaded), Arc::clone(folder), exec_root.clone());
-        let (root, max_bytes) = (Arc::clone(&busy.runner.files), busy.monitored.allowed_bytes());
-        let copy = move || {
-            let copied = lock(&root).copy_outputs(&loaded, folder, max_bytes);
-            copied.and_then(|it| it.accept(&exec_root)).map_err(|error| Error::fault(WHAT, error))
-        };
-        blocking(WHAT, copy).await
+        let folder = Arc::clone(&busy.runner.space.folder);
+        let copy = move || outputs::copy(folder.path(), &loaded.command, &target);
+        blocking_io("copy the outputs", copy).await
+    }
+
+    /// Copies the changes for `--apply` there too, if the caller has asked for them.
+    async fn copy_changes(&self, busy: &BusyRunner) -> Result<(), Error> {
+        if !changes::are_wanted(&self.tree) {
+            return Ok(());
+        }
+        let (files, tree) = (Arc::clone(&busy.runner.files), Arc::clone(&self.tree));
+        let (read, target) = (self.blob_reader(), self.target(busy));
+        let copy = move || lock(&files).copy_changes(&tree, &read, &target);
+        blocking_io("collect the changes for --apply", copy).await
+    }
+
+    fn target(&self, busy: &BusyRunner) -> ChangesTarget {
+        let (ExecRoot::Plain(root) | ExecRoot::Overlay { upper: root, .. }) =
+            self.prepared.root.clone();
+        let _folder = Arc::clone(&self.prepared.folder);
+        ChangesTarget { root, max_bytes: busy.monitored.allowed_bytes(), _folder }
+    }
+
+    /// Returns a function that writes one of the call's inputs, and blocks.
+    pub(crate) fn blob_reader(&self) -> impl Fn(Digest, &mut dyn Write) -> io::Result<()> + use<> {
+        let (cas, runtime) = (Arc::clone(&self.prepared.loaded.stores.cas), Handle::current());
+        move |digest, sink| runtime.block_on(copy_blob(&*cas, digest, sink))
     }
 
     /// Suspends the runner and gives it back to the pool.
-    pub(super) async fn release(
+    pub(crate) async fn release(
         &self,
         entry: BusyEntry,
-        BusyRunner { mut runner, _pin, .. }: BusyRunner,
+        BusyRunner { mut runner, .. }: BusyRunner,
     ) {
         let control = runner.sandbox.session.control();
         let suspending =
             async { Some((control.suspend().await.ok()?, control.measure().await.ok()?)) };
         if let Ok(Some((open, sample))) = time::timeout(SANDBOX_GRACE, suspending).await
-            && self.runners.idle_memory.admits(sample.resident_bytes)
+            && self.runners.worker.idle_memory.admits(sample.resident_bytes)
         {
             runner.open = Arc::new(open);
             runner.space.has_changed.store(true, Ordering::Relaxed);
+            // Only a CI job fails without its runner.
+            runner.pin.take_if(|_| !self.options.is_of_ci);
             entry.put_back(runner, sample.resident_bytes);
-            self.runners.idle_memory.trim();
+            self.runners.worker.idle_memory.trim();
         }
     }
 }

@@ -19,24 +19,23 @@ use bbb_platform::run::HOME;
 use bbb_sandbox_api::{OpenFolders, remove_tree};
 use bbb_store::{Cas, ReadOptions, Subtree};
 use bbb_sync::lock;
+use bbb_worker::{
+    Error,
+    parts::{
+        DiskDamageCheck, FolderPart, SANDBOX_GRACE, SharedFolder, blocking, blocking_io, measure,
+    },
+};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{runtime::Handle, time};
 
-use super::{call::Call, origin::Lineage, pool::Pool, ready::ReadySave, sandbox::RunnerSandbox};
 use crate::{
-    error::{Error, blocking, blocking_io},
-    folder::{cleanup::SharedFolder, parts::FolderPart, scratch::measure},
-    run::{
-        SANDBOX_GRACE,
-        persistent::{
-            make_folder,
-            root::{
-                checkout::{EarlierChanges, RunnerFiles},
-                leftovers::KeptPaths,
-            },
-        },
-    },
-    stage::damage_check::DiskDamageCheck,
+    call::Call,
+    files::{RunnerFiles, Turn},
+    kept::KeptPaths,
+    origin::Lineage,
+    pool::Pool,
+    sandbox::RunnerSandbox,
+    saves::{Save, restore::Restore},
 };
 
 /// An idle runner may take 1/N of the store.
@@ -47,13 +46,15 @@ const CONCURRENT_FETCHES: usize = 64;
 /// A sandbox between calls or during one. Dropping it kills its processes and removes its folder in
 /// the background.
 pub(crate) struct Runner {
-    pub(super) sandbox: RunnerSandbox,
+    pub(crate) sandbox: RunnerSandbox,
     /// Shared with blocking work.
-    pub(super) files: Arc<Mutex<RunnerFiles>>,
-    pub(super) space: Arc<RunnerSpace>,
+    pub(crate) files: Arc<Mutex<RunnerFiles>>,
+    pub(crate) space: Arc<RunnerSpace>,
     /// The folders that its processes had open when they were suspended.
-    pub(super) open: Arc<OpenFolders>,
-    pub(super) lineage: Lineage,
+    pub(crate) open: Arc<OpenFolders>,
+    pub(crate) lineage: Lineage,
+    /// Protects it from eviction during a call, and while a CI job holds it.
+    pub(crate) pin: Option<ExternalPin>,
     /// The directories of the tree in `files`.
     directories: HashSet<Digest>,
     /// When the last update began.
@@ -63,41 +64,38 @@ pub(crate) struct Runner {
 
 /// A runner's folder and its entry in the store. While a call runs, the disk monitor counts what
 /// the folder has grown by.
-pub(super) struct RunnerSpace {
-    pub(super) folder: SharedFolder,
+pub(crate) struct RunnerSpace {
+    pub(crate) folder: SharedFolder,
     entry: ExternalEntry,
     /// The size of `entry`.
-    pub(super) counted_bytes: AtomicU64,
-    pub(super) has_changed: AtomicBool,
+    counted_bytes: AtomicU64,
+    pub(crate) has_changed: AtomicBool,
 }
 
 impl Runner {
-    /// Starts a runner for `call`, which is empty or has the files of `save`. The pin protects it
-    /// from eviction.
-    pub(super) async fn start(
-        call: &Call,
-        save: Option<ReadySave>,
-    ) -> Result<(Self, ExternalPin), Error> {
+    /// Starts a runner for `call`, which is empty or has what the job inherits of `save`.
+    pub(crate) async fn start(call: &Call, save: Option<&Save>) -> Result<Self, Error> {
         const WHAT: &str = "start a runner";
         let Call { runners, prepared, .. } = call;
-        let folder = make_folder(&runners.cleaner, prepared.image.is_some()).await?;
+        let folder = runners.worker.cleaner.lasting_folder(prepared.has_image()).await?;
         // With this link, the folder resolves the absolute paths that the command sees.
         symlink(FolderPart::Root.name(), folder.path().join(HOME.trim_start_matches('/')))
             .map_err(|error| Error::fault(WHAT, error))?;
         let on_evict = evict(Arc::downgrade(&runners.pool), folder.path());
-        let bytes = save.as_ref().map_or(0, ReadySave::disk_bytes);
+        let (restore, lineage) = match save {
+            Some(save) => (Some(Restore::plan(call, save).await?), Lineage::of_save(save)),
+            None => (None, Lineage::of_cold_start()),
+        };
+        let bytes = restore.as_ref().map_or(0, |restore| restore.size.disk_bytes);
         let entry = runners.store.add(bytes, on_evict).await;
         let entry = entry.map_err(|error| Error::fault(WHAT, error))?;
         let pin = entry.pin().ok_or_else(|| Error::fault(WHAT, "the store is full"))?;
-        let mut files = RunnerFiles::new(Arc::clone(&folder), prepared.user);
-        let mut lineage = Lineage::of_cold_start();
-        if let Some(save) = save {
-            lineage = Lineage::of_save(&save.save);
-            files = save.copy_into(files, call.kept_paths(&[])).await?;
+        if let Some(restore) = restore {
+            Arc::new(restore).write(&folder).await?;
         }
-        let runner = Self {
+        Ok(Self {
             sandbox: RunnerSandbox::start(call, &folder).await?,
-            files: Arc::new(Mutex::new(files)),
+            files: Arc::new(Mutex::new(RunnerFiles::new(Arc::clone(&folder), prepared.user))),
             space: Arc::new(RunnerSpace {
                 folder,
                 entry,
@@ -106,23 +104,24 @@ impl Runner {
             }),
             open: Arc::default(),
             lineage,
+            pin: Some(pin),
             directories: HashSet::new(),
             updated: SystemTime::UNIX_EPOCH,
             damage_check: prepared.damage_check.clone(),
-        };
-        Ok((runner, pin))
+        })
     }
 
     /// Protects an idle runner from eviction. `None` if it has lost files or processes meanwhile.
-    pub(super) async fn pin_if_intact(&mut self) -> Option<ExternalPin> {
+    pub(crate) async fn pin_if_intact(&mut self) -> Option<()> {
         self.damage_check.check().ok()?;
         let sample = self.sandbox.session.control().measure().await.ok()?;
-        self.space.entry.pin().filter(|_| !sample.has_lost_process)
+        self.pin = Some(self.space.entry.pin()?);
+        (!sample.has_lost_process).then_some(())
     }
 
     /// Ends what an earlier job has left running. Also returns the paths that the job of `call`
     /// takes over.
-    pub(super) async fn end_job(mut self, call: &Call) -> Result<(Self, KeptPaths), Error> {
+    pub(crate) async fn end_job(mut self, call: &Call) -> Result<(Self, KeptPaths), Error> {
         let kept;
         (self.sandbox, kept) = self.sandbox.end_job(call, &self.space.folder).await?;
         let open = self.sandbox.session.control().suspend().await;
@@ -132,18 +131,15 @@ impl Runner {
 
     /// Makes the sent files those of `call`, and lets the processes continue. Returns the paths of
     /// the files whose edits this has undone.
-    pub(super) async fn update(
-        &mut self,
-        Call { runners, prepared, tree, .. }: &Call,
-        changes: EarlierChanges,
-    ) -> Result<Vec<PathBuf>, Error> {
+    pub(crate) async fn update(&mut self, call: &Call, turn: Turn) -> Result<Vec<PathBuf>, Error> {
         const WHAT: &str = "update the runner's files";
+        let Call { runners, prepared, tree, .. } = call;
         // The files at the top are no sources, and may differ in each call.
         let is_edited = tree.children().any(|(_, it)| !self.directories.contains(&it.digest()));
         let earlier = std::mem::take(&mut self.directories);
         let mut changed = Vec::new();
         list_changes(tree, &earlier, &mut self.directories, &mut changed);
-        if let Some(files) = runners.coordinator.local_files(prepared.task()) {
+        if let Some(files) = runners.worker.coordinator.local_files(prepared.task()) {
             // The copy below reads one blob after another, and reports those that fail.
             let fetch = async |digest| drop(files.pin(digest, /* executable */ false).await);
             stream::iter(changed).for_each_concurrent(CONCURRENT_FETCHES, fetch).await;
@@ -155,15 +151,12 @@ impl Runner {
         }
         let (files, open, tree) =
             (Arc::clone(&self.files), Arc::clone(&self.open), Arc::clone(tree));
-        let (cas, runtime) = (Arc::clone(&prepared.loaded.stores.cas), Handle::current());
+        let read = call.blob_reader();
         let update = move || {
-            let read =
-                |digest, sink: &mut dyn Write| runtime.block_on(copy_blob(&*cas, digest, sink));
-            lock(&files).check_out(&tree, changes, &read, &open).map_err(|error| {
-                match error.downcast() {
-                    Ok(error) => Error::storage(WHAT, error),
-                    Err(error) => Error::fault(WHAT, error),
-                }
+            let updated = lock(&files).check_out(&tree, turn, &read, &open);
+            updated.map_err(|error| match error.downcast() {
+                Ok(error) => Error::storage(WHAT, error),
+                Err(error) => Error::fault(WHAT, error),
             })
         };
         let restored = blocking(WHAT, update).await?;
@@ -176,13 +169,17 @@ impl Runner {
 }
 
 impl RunnerSpace {
+    pub(crate) fn counted_bytes(&self) -> u64 {
+        self.counted_bytes.load(Ordering::Relaxed)
+    }
+
     /// Itself, once after each call.
-    pub(super) fn if_changed(self: &Arc<Self>) -> Option<Arc<Self>> {
+    pub(crate) fn if_changed(self: &Arc<Self>) -> Option<Arc<Self>> {
         self.has_changed.swap(false, Ordering::Relaxed).then(|| Arc::clone(self))
     }
 
     /// Makes the store count what the folder holds now. Returns false if that is too much.
-    pub(super) async fn account(&self, store: &dyn ExternalEntries) -> bool {
+    pub(crate) async fn account(&self, store: &dyn ExternalEntries) -> bool {
         let Some(_pin) = self.entry.pin() else { return false };
         let path = self.folder.path().to_owned();
         let Ok(usage) = blocking_io("measure a runner", move || measure(&path)).await else {
@@ -232,7 +229,7 @@ fn list_changes(
 }
 
 /// How long it takes until the clock shows a later second than `time`; at most a second.
-pub(super) fn rest_of_second(time: SystemTime) -> Duration {
+pub(crate) fn rest_of_second(time: SystemTime) -> Duration {
     let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
     match since_epoch(time).zip(since_epoch(SystemTime::now())) {
         Some((then, now)) if then.as_secs() == now.as_secs() => {
@@ -242,7 +239,7 @@ pub(super) fn rest_of_second(time: SystemTime) -> Duration {
     }
 }
 
-pub(super) async fn copy_blob(
+pub(crate) async fn copy_blob(
     cas: &dyn Cas,
     digest: Digest,
     file: &mut dyn Write,

@@ -17,6 +17,10 @@ use bbb_platform::{
 use bbb_reapi::{Invalid, status::Code};
 use bbb_sandbox_api::{DEFAULT_SEARCH_PATH, Exit, Request, Status, Usage};
 use bbb_sync::with_causes;
+use bbb_worker::{
+    Error,
+    parts::{DiskExcess, FolderPart, SANDBOX_GRACE, killed, within},
+};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tokio::{
     io::AsyncWriteExt as _,
@@ -24,15 +28,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{
+use crate::{
     OnBuild,
     call::{BusyRunner, Call, ResultSender},
     pool::BusyEntry,
-};
-use crate::{
-    error::{Error, within},
-    folder::{parts::FolderPart, scratch::DiskExcess},
-    run::{SANDBOX_GRACE, killed},
 };
 
 /// How long a command may take to end after SIGINT. Then its whole runner is killed.
@@ -51,23 +50,23 @@ const MISSING_OBJECT: &str = "git in the runner needed an object that run has no
     branch; run this use of git outside of run";
 
 /// How a command has ended.
-pub(super) struct CommandEnd {
-    pub(super) exit: Exit,
+pub(crate) struct CommandEnd {
+    pub(crate) exit: Exit,
     /// Why the exit code is no verdict, if it is none.
-    pub(super) own_failure: Option<String>,
+    pub(crate) own_failure: Option<String>,
     /// Set if the runner must not be used again: why, for the caller.
-    pub(super) loss: Option<String>,
+    pub(crate) loss: Option<String>,
 }
 
 /// Why there is no [`CommandEnd`].
-pub(super) enum NoEnd {
+pub(crate) enum NoEnd {
     /// The runner could not start the command, for example because it has too many processes.
     NotStarted(Error),
     Failed(Error),
 }
 
 impl Call {
-    pub(super) async fn run_command(
+    pub(crate) async fn run_command(
         &self,
         (entry, busy): (&mut BusyEntry, &mut BusyRunner),
         sender: &mut ResultSender,
@@ -78,7 +77,8 @@ impl Call {
         let on_build: OnBuild = Arc::new(move |id| update_build(&|it| it.invocation = id.clone()));
         // The command's access to the cluster ends when these are dropped.
         let mut connections = FuturesUnordered::new();
-        let mut monitored_logs = self.runners.disk_monitor.begin(&self.prepared.folder, None);
+        let mut monitored_logs =
+            self.runners.worker.disk_monitor.begin(&self.prepared.folder, None);
         let mut measurements = time::interval_at(Instant::now() + MEASURE_EVERY, MEASURE_EVERY);
         let (stdin, feeding) = self.stdin().map_err(|it| Error::fault("make a pipe", it))?;
         let mut feeding = pin!(feeding.fuse());
@@ -145,7 +145,8 @@ impl Call {
             Err(why) => Some(why),
         };
         end.loss = loss.map(|why| format!("the runner has ended: {why}"));
-        let printed_too_much = self.prepared.log_excess(&end.exit, self.runners.settings.limits);
+        let printed_too_much =
+            self.prepared.log_excess(&end.exit, self.runners.worker.settings.limits);
         end.own_failure = (end.own_failure.or(printed_too_much.map(with_remedy)))
             .or(end.loss.clone().filter(|_| !end.exit.has_passed()));
         end
@@ -172,7 +173,7 @@ impl Call {
             secrets: secrets.to_vec(),
             mount_point: HOME.into(),
             working_directory: prepared.loaded.command.working_directory.as_str().into(),
-            limits: self.runners.settings.limits,
+            limits: self.runners.worker.settings.limits,
             ..Request::new(
                 arguments,
                 prepared.root.clone(),
