@@ -11,7 +11,8 @@
 //! - [`Override`]: whether a property may be set in a request header instead of the action.
 //! - [`redacted`]: the form in which a value may be printed.
 //!
-//! [`decimal`] has the sizes and durations of the whole program.
+//! [`decimal`] has the sizes and durations of the whole program, and [`is_masked_name`] its rule
+//! for the names of secrets.
 //!
 //! The crate knows nothing of protocol messages, workers or sandboxes.
 
@@ -21,6 +22,7 @@ pub mod decimal;
 mod docker;
 mod external;
 mod internal;
+mod masked;
 mod matching;
 pub mod names;
 mod network;
@@ -37,6 +39,7 @@ mod tests;
 pub use docker::CONTAINERS;
 pub use external::{EXTERNAL, refusal_reason};
 pub use internal::{ADMITTED_BY, DEDICATED, UNIQUE_EXEC_ROOT, WRONG_DEFAULT_IMAGE, is_internal};
+pub use masked::is_masked_name;
 pub use matching::{
     Routing, advice, ignored, is_provided, is_satisfied, offered_or_obeyed, original_property,
     requirement, routing, satisfies,

@@ -16,11 +16,12 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
+use bbb_platform::is_masked_name;
 use bbb_rows::{fingerprint, spelling::decode_twice_encoded};
 use bbb_sync::lock;
 use regex::bytes::{Regex, RegexBuilder};
 
-use self::assignment::{Assignment, AssignmentContext, is_secret_name};
+use self::assignment::{Assignment, AssignmentContext};
 use crate::{
     model::{REDACTED, takes_arguments},
     origin,
@@ -205,7 +206,7 @@ impl Redactor {
                 self.arguments(options.explicit.iter_mut(), "--test_arg=");
             }
             Payload::Metadata(list) | Payload::WorkspaceStatus(list) => {
-                for pair in list.pairs.iter_mut().filter(|pair| is_secret_name(&pair.key)) {
+                for pair in list.pairs.iter_mut().filter(|pair| is_masked_name(&pair.key)) {
                     self.remember_secret(&pair.value);
                     pair.value = MASK.into();
                 }
@@ -277,7 +278,7 @@ impl Redactor {
         for word in words {
             let Some(argument) = word.strip_prefix(prefix) else { continue };
             if argument.starts_with("--") {
-                is_secret = !argument.contains('=') && is_secret_name(argument);
+                is_secret = !argument.contains('=') && is_masked_name(argument);
             } else if std::mem::take(&mut is_secret) {
                 self.remember_secret(argument);
                 word.replace_range(prefix.len().., MASK);
@@ -292,13 +293,13 @@ impl Redactor {
             named.chain(Assignment::all(option)).find(|assignment| self.is_secret(assignment));
         let Some(assignment) = assignment else { return };
         let mask = if assignment.context == AssignmentContext::Environment
-            && !is_secret_name(assignment.name)
+            && !is_masked_name(assignment.name)
         {
             self.rules.fingerprint_key.mask(assignment.name, assignment.rest)
         } else {
             // Only a value with a secret's name is also removed from other text. Other headers can
             // hold a user or branch, which must stay readable elsewhere.
-            if is_secret_name(assignment.name) {
+            if is_masked_name(assignment.name) {
                 self.remember_secret(assignment.rest);
             }
             MASK.to_owned()
@@ -328,7 +329,7 @@ impl Redactor {
             AssignmentContext::Header => true,
             AssignmentContext::Environment => !self.is_visible_variable(assignment.name),
             AssignmentContext::Other => {
-                is_secret_name(assignment.name)
+                is_masked_name(assignment.name)
                     && !assignment.is_trivial()
                     && !self.is_visible_variable(assignment.name)
             }
@@ -340,7 +341,7 @@ impl Redactor {
             Some(prefix) => {
                 let start = name.get(..prefix.len());
                 start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
-                    && !is_secret_name(name)
+                    && !is_masked_name(name)
             }
             None => kept.eq_ignore_ascii_case(name),
         };
