@@ -21,6 +21,9 @@ get_bazel() {
 # install_group FILE GROUP: adds a dependency group of a pyproject.toml to the tool's Python.
 install_group() { download "$folder/bin/python" -m pip install --disable-pip-version-check --no-cache-dir --no-compile --group "$root/$1:$2"; }
 
+# download_wheels PACKAGE...: leaves these packages and their dependencies in `wheels`.
+download_wheels() { download "$folder/bin/python" -m pip download --disable-pip-version-check --no-cache-dir --dest "$folder/wheels" "$@"; }
+
 # conda-forge's 'bazel' is a wrapper that forces --batch. The real one needs the unpacked copy and the JDK beside it.
 unwrap_bazel() {
   ln -s bin/bazel-real "$folder/bazel"

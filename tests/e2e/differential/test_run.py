@@ -1,12 +1,13 @@
 """Walks commits and edits through `run`. Each verdict and output must equal that of a fresh checkout on this machine."""
 
 import asyncio
-import hashlib
+import math
 import os
 import random
 import shlex
 import shutil
 import signal
+from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
@@ -14,17 +15,20 @@ import pytest
 from lab.cluster import Cluster
 from lab.complaints import NODE_IS_LOST
 from lab.processes import run
-from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held, until_saved, until_spares
+from lab.recipes import RECIPE_TOOLS
+from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held
 from lab.settings import rounds
 
 from .programs import PARTS, TOOLS, Tool, show_tool
+from .recipe_walk import COMMITS_PER_ROUND, Walk
 
-NEEDED = pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit", "network")
-pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns(NODE_IS_LOST), NEEDED]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns(NODE_IS_LOST), pytest.mark.tools("network")]
+NEEDS_TOOLS = pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit")
 
 STEPS = ("edit", "commit", "branch", "switch", "revert", "break", "delete", "rapid", "interrupt", "restart")
 
 
+@NEEDS_TOOLS
 @pytest.mark.parametrize("name", TOOLS)
 async def test_a_runner_gives_what_a_fresh_checkout_gives(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:
     tool, path = TOOLS[name], show_tool(name, gates)
@@ -130,6 +134,7 @@ async def in_fresh_clone(name: str, job: Checkout, path: str, work: Path) -> lis
     return [(it.code, it.stdout) for it in ended]
 
 
+@NEEDS_TOOLS
 @pytest.mark.parametrize("name", TOOLS)
 async def test_two_jobs_at_once_give_the_verdicts_of_fresh_clones(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:
     tool, path = TOOLS[name], show_tool(name, gates)
@@ -158,54 +163,12 @@ async def test_two_jobs_at_once_give_the_verdicts_of_fresh_clones(cluster: Clust
     assert (verdicts, cold_starts) == ({True, False}, 2)
 
 
-POLICY = """
-[[rule]]
-token = "main"
-rights = ["execute", "upload", "run", "events"]
-
-[[rule]]
-token = "pr-*"
-rights = ["execute", "upload", "run", "internet", "events"]
-scope = "{identity}"
-
-[[rule]]
-anyone = true
-rights = ["pages"]
-"""
-
-
-@pytest.mark.parametrize("name", TOOLS)
-async def test_jobs_that_start_from_saves_give_the_verdicts_of_fresh_clones(
-    cluster: Cluster, work: Path, gates: Path, seed: int, name: str
-) -> None:
-    tool, path, callers = TOOLS[name], show_tool(name, gates), ("main", "pr-1", "pr-2")
-    tokens = "".join(f'"{it}" = "{hashlib.sha256(f"bbb_{it}".encode()).hexdigest()}"\n' for it in callers)
-    (work / "policy.toml").write_text(f"[tokens]\n{tokens}{POLICY}")
-    cluster.flags += [f"--sandbox_folder={gates}", f"--policy={work}/policy.toml"]
-    nodes = await cluster.add_nodes(2, 2)
-    origin = Checkout(work / "origin", nodes[0].url, tool.first_files())
-    flags = [f"--env=PATH={path}", *(["--keep=out"] if name == "cmake" else [])]
-    saving = ["--save", *(["--warm=bazel build --nobuild //..."] if name == "bazel" else [])]
-    verdicts, origins = set(), set()
-    for number in range(rounds(30)):
-        caller = "main" if number % 3 == 0 else random.choice(callers[1:])
-        # A pull request may begin at an older commit than that of the save.
-        bases = origin.git("rev-list", "--max-count=3", "main").split()
-        origin.git("switch", "--quiet", *(["main"] if caller == "main" else ["-c", f"topic-{number}", random.choice(bases)]))
-        job = commit(origin, tool, random.choice(["mend", "mend", "?", "delete", "7", "5"]) if number else "mend", number)
-        job.environment["BBB_TOKEN"] = f"bbb_{caller}"
-        if number % 10 == 5:
-            await cluster.stop_all()
-            await cluster.start(nodes)
-        if number == 1:
-            await until_spares(nodes[0], len(nodes), 600)
-        steps = [await job.shell(tool.build, *flags, code=None)]
-        expected = await in_fresh_clone(name, job, path, work)
-        if steps[0].code == 0:
-            testing = job.shell(tool.test, *flags, *saving, code=None)
-            steps.append(await (until_saved(job, testing) if expected[-1][0] == 0 else testing))
-        assert [(it.code, it.stdout) for it in steps] == expected, f"job {number} of {caller}: {steps[0].stderr}"
-        assert (COLD_START in steps[0].stderr) == (number == 0), steps[0].stderr
-        verdicts.add(expected[-1][0] == 0)
-        origins |= {it for it in ("a spare runner", "starts a new runner") if it in steps[0].stderr}
-    assert verdicts == {True, False} and len(origins) == 2
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.tools(*tools)) for name, tools in RECIPE_TOOLS.items()])
+async def test_a_recipe_gives_the_verdicts_of_fresh_clones(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:
+    walk = await Walk.start(name, cluster, work, gates)
+    own_faults = list(walk.project.faults())
+    faults = list(islice(cycle(own_faults), math.ceil(rounds(30) / COMMITS_PER_ROUND)))
+    for number, fault in enumerate(faults):
+        await walk.round(fault, restarts=number % 3 == 1)
+    assert set(faults) == set(own_faults) or "BBB_ROUNDS" in os.environ
