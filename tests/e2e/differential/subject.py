@@ -63,6 +63,7 @@ class Subject(ABC):
         self.environment = {
             "PATH": f"{self.state}:{os.environ['PATH']}",
             "HOME": str(self.state),
+            "GIT_CEILING_DIRECTORIES": str(places.work),
             "RUSTUP_HOME": os.environ.get("RUSTUP_HOME", str(Path.home() / ".rustup")),
         }
         self._files: dict[str, str] = {}

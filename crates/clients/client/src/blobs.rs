@@ -1,8 +1,12 @@
 //! Transfers many blobs between local files and a [`RemoteCas`]: small ones in batches, large ones
-//! as streams. Also calls the HTTP routes that map keys to blobs. The subcommands `cache` and
-//! `gocacheprog` use this.
+//! as streams. Also calls the HTTP routes that map keys to blobs.
 
-use std::{collections::HashMap, io::Write as _};
+use std::{
+    collections::HashMap,
+    fs::{self, File},
+    io::Write as _,
+    path::PathBuf,
+};
 
 use anyhow::Context as _;
 use bbb_digest::Digest;
@@ -14,7 +18,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 
 use crate::{
-    destination::{Destination, cannot_write},
+    destination::cannot_write,
     progress::Progress,
     remote_cas::{LocalBlob, RemoteCas},
     retry::{CallError, is_retryable_status},
@@ -49,10 +53,11 @@ impl RemoteCas {
             .await
     }
 
-    /// Downloads each blob once, and replaces its files. No file is ever seen half written.
+    /// Downloads each blob once, and writes it to its paths. Give temporary paths, because a file
+    /// is verified only at its end.
     pub(crate) async fn download(
         &self,
-        destinations: &HashMap<Digest, Vec<Destination>>,
+        destinations: &HashMap<Digest, Vec<PathBuf>>,
         progress: &Progress,
     ) -> anyhow::Result<()> {
         progress.expect_bytes(destinations.keys().map(Digest::size_bytes).sum());
@@ -63,8 +68,8 @@ impl RemoteCas {
                 return self.stream_to(digest, &destinations[&digest], progress).await;
             }
             for (digest, bytes) in self.read_verified(&batch).await? {
-                for destination in &destinations[&digest] {
-                    destination.replace_with(&mut &*bytes)?;
+                for path in &destinations[&digest] {
+                    fs::write(path, &bytes).with_context(|| cannot_write(path))?;
                 }
                 progress.advance(digest.size_bytes());
             }
@@ -160,20 +165,20 @@ impl RemoteCas {
     async fn stream_to(
         &self,
         digest: Digest,
-        destinations: &[Destination],
+        destinations: &[PathBuf],
         progress: &Progress,
     ) -> anyhow::Result<()> {
         let Some((first, others)) = destinations.split_first() else { return Ok(()) };
         let mut pieces = self.get(digest, ReadOptions::ALL).await?.into_stream();
-        let mut file = first.temporary()?;
+        let mut file = File::create(first).with_context(|| cannot_write(first))?;
         while let Some(piece) = pieces.try_next().await? {
-            file.write_all(&piece).with_context(|| cannot_write(&first.path))?;
+            file.write_all(&piece).with_context(|| cannot_write(first))?;
             progress.advance(piece.len() as u64);
         }
-        for destination in others {
-            destination.replace_with(&mut file.reopen()?)?;
+        for path in others {
+            fs::copy(first, path).with_context(|| cannot_write(path))?;
         }
-        first.persist(file)
+        Ok(())
     }
 }
 

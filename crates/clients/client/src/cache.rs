@@ -11,6 +11,7 @@ mod import;
 mod paths;
 mod restore;
 mod scan;
+mod times;
 
 use std::{
     collections::BTreeSet,
@@ -28,8 +29,8 @@ use bbb_tool_wire::{
 pub use self::folders::{FolderCache, SavedFolder};
 use self::{
     paths::SavedPaths,
-    restore::{PartlyWritten, RestorePlan},
-    scan::TreeScan,
+    restore::PartlyWritten,
+    scan::{TreeListing, TreeScan},
 };
 use crate::{
     progress::Progress,
@@ -43,6 +44,9 @@ const INVALID_ENTRY: &str = "the entry is not valid";
 /// How often a save begins again without the files that have changed.
 const MAX_RESCANS: u32 = 3;
 const MAX_NAMED_FILES: usize = 5;
+/// A save asks for the node's size limit only if it has a larger file, which spares most saves a
+/// call.
+const UNCHECKED_FILE_BYTES: u64 = 4 << 20;
 /// The most files, folders and links of a restored entry.
 const MAX_ITEMS: usize = 5_000_000;
 
@@ -66,8 +70,8 @@ enum CacheCommand {
         #[command(flatten)]
         options: FolderArgs,
     },
-    /// Bring them back with their times; downloads only what differs, and prints hit, fallback or
-    /// miss first
+    /// Bring them back, older than the checkout; downloads only what differs, and prints hit,
+    /// fallback or miss first
     Restore {
         /// The name of the entry
         key: String,
@@ -196,7 +200,9 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
     let (scan, attributes) = loop {
         paths.retain(|path| !left_out.contains(path));
         anyhow::ensure!(!paths.is_empty(), "no path is left");
-        let mut scan = TreeScan::without(directory, &paths, &left_out)?;
+        let listing = TreeListing::of(directory, &paths, &left_out)?;
+        check_sizes(&client, &listing).await?;
+        let mut scan = TreeScan::hash(directory, listing)?;
         if !scan.vanished.is_empty() {
             options.leave_out(&changed_files_message(&scan.vanished))?;
         }
@@ -246,6 +252,19 @@ fn changed_files_message(files: &BTreeSet<PathBuf>) -> String {
     format!("{}{more} changed during the save", named.join(", "))
 }
 
+/// Refuses a file that the node would refuse, because hashing it can take minutes.
+async fn check_sizes(client: &RemoteCas, listing: &TreeListing) -> anyhow::Result<()> {
+    if let Some((path, size_bytes)) = listing.largest_file()
+        && size_bytes > UNCHECKED_FILE_BYTES
+        && let Some(limit_bytes) = client.max_blob_bytes().await?
+        && size_bytes > limit_bytes
+    {
+        let [size, limit] = [size_bytes, limit_bytes].map(format_bytes);
+        anyhow::bail!("{path:?} has {size}, and the cluster stores no file above {limit}");
+    }
+    Ok(())
+}
+
 fn check_paths(scan: &TreeScan, directory: &Path, paths: &SavedPaths) -> anyhow::Result<()> {
     for path in paths.iter() {
         let metadata = scan.metadata.get(path).with_context(|| {
@@ -286,14 +305,16 @@ async fn restore(
     let locations = all.locate(directory, &named)?;
     let local = TreeScan::of(directory, &all)?;
     let progress = Progress::new("Restoring");
-    let contents = contents::read(&client, &saves, &local, &progress, MAX_ITEMS).await?;
-    let plan = RestorePlan::new(&contents, &locations, &local, restore::allowed_by_umask())?;
-    let written = restore::write(&client, plan, &locations, &progress).await?;
+    let mut contents = contents::read(&client, &saves, &local, &progress, MAX_ITEMS).await?;
+    times::move_before_checkout(&mut contents, &locations, directory);
+    let allowed = restore::allowed_by_umask();
+    let written =
+        restore::write(&client, &contents, &locations, &local, allowed, &progress).await?;
     // A save that lacks some of the named paths is only a fallback: those paths may have been
     // absent, or never part of the save.
     let is_whole = named.iter().all(|path| all.cover(path));
     let outcome = if found_key == key && is_whole { "hit" } else { "fallback" };
-    let content_bytes = contents.values().map(contents::SavedItem::size_bytes).sum();
+    let content_bytes = contents::size_bytes(&contents);
     let [all, transferred] = [content_bytes, progress.done_bytes()].map(format_bytes);
     Ok(Some(format!(
         "{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {transferred}\n"

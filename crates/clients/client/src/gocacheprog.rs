@@ -32,7 +32,7 @@ use self::{
     protocol::{Command, Request, Response},
 };
 use crate::{
-    destination::Destination,
+    destination::{cannot_write, temporary_beside},
     progress::Progress,
     remote_cas::{LocalBlob, RemoteCas},
     retry::{RetryPolicy, is_unavailable},
@@ -200,14 +200,20 @@ impl Session {
         let outputs: Vec<Option<Output>> =
             serde_json::from_str(&client.post(TOOL, "lookup", &actions).await?)?;
         let mut downloads = HashMap::new();
+        let mut renames = Vec::new();
         for output in outputs.iter().flatten() {
             let digest = output.blob.digest()?;
-            if !self.local.use_blob(digest) {
+            if !downloads.contains_key(&digest) && !self.local.use_blob(digest) {
                 let path = self.local.blob_path(digest);
-                downloads.insert(digest, vec![Destination { path, mode_and_mtime: None }]);
+                let temporary = temporary_beside(&path)?.into_temp_path();
+                downloads.insert(digest, vec![temporary.to_path_buf()]);
+                renames.push((temporary, path));
             }
         }
         client.download(&downloads, &Progress::default()).await?;
+        for (temporary, path) in renames {
+            temporary.persist(&path).with_context(|| cannot_write(&path))?;
+        }
         Ok(outputs)
     }
 

@@ -18,6 +18,7 @@ mod destination;
 mod dialer;
 mod digest;
 mod distrust;
+mod file_tree;
 mod forget;
 mod gocacheprog;
 mod hedge;
@@ -79,7 +80,7 @@ pub enum ClientCommand {
     /// Run a command on the cluster, in a warm copy of this git checkout
     #[command(display_order = 190)]
     Run(Box<run::Args>),
-    /// Print the whole log of a build's test or action, or follow a log while it grows
+    /// Print the whole output of a call of run, a test or an action, or follow a log while it grows
     #[command(display_order = 200)]
     Log(log::Args),
     /// Explain why actions were not served from the cache

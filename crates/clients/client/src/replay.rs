@@ -1,35 +1,34 @@
 //! The subcommand `replay`: downloads the inputs of an action and runs its command on this machine.
 //!
-//! The download writes only below its folder: names are single path segments, nothing is
-//! overwritten, and symbolic links are made last. The command itself runs without a sandbox, unless
-//! it needs an image.
+//! The download writes only below its folder. The command itself runs without a sandbox, unless it
+//! needs an image.
 
 mod in_image;
 
 use std::{
-    fs::{self, Permissions},
+    collections::HashMap,
+    fs,
     io::{self, Write as _},
-    os::unix::{
-        fs::{PermissionsExt as _, symlink},
-        process::CommandExt as _,
-    },
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process,
 };
 
 use anyhow::Context as _;
-use bbb_action_diff::{Error, Printable, load_action, read_action, read_command, read_directory};
+use bbb_action_diff::{Error, Printable, load_action, read_action, read_command};
 use bbb_digest::{Digest, InstanceName};
-use bbb_reapi::{Command, FileNode};
-use bbb_store::{Cas, ReadOptions};
-use futures::{StreamExt as _, TryStreamExt as _, future, stream};
-use tokio::io::AsyncWriteExt as _;
+use bbb_reapi::Command;
 
 pub use self::in_image::{ImageCommand, ImageRunner};
-use crate::{digest, remote_cas::RemoteCas, server::ServerArgs};
+use crate::{
+    digest,
+    file_tree::{EntryKind, Tree, TreeReader, TreeWriter, ensure_distinct},
+    progress::Progress,
+    remote_cas::RemoteCas,
+    server::ServerArgs,
+};
 
-const CONCURRENT_READS: usize = 32;
-/// Bounds the input tree, because a few `Directory` messages can describe a tree of any size.
+/// The most files, folders and symlinks of an input tree.
 const MAX_ENTRIES: usize = 2_000_000;
 
 /// The command line of `replay`.
@@ -72,18 +71,23 @@ pub(crate) async fn run(args: Args, image_runner: Option<ImageRunner>) -> anyhow
         action => action?,
     };
     let command = read_command(&cas, action.command).await.context("cannot read the command")?;
-    let inputs = Inputs::list(&cas, action.input_root).await?;
+    let inputs = list_inputs(&cas, action.input_root, &command).await?;
     let root = args.dir.unwrap_or_else(|| unused_folder(args.action));
     let root =
         empty_folder(&root).with_context(|| format!("cannot use {} (--dir)", root.display()))?;
-    inputs.download(&cas, &root, &command).await?;
+    let inputs = Tree::from_iter(inputs.into_iter().map(|(path, it)| (root.join(path), it)));
+    let mut writer = TreeWriter::new([root.clone()]);
+    let downloads = writer.stage(&inputs)?;
+    cas.download(&downloads, &Progress::default()).await.context("cannot download the inputs")?;
+    writer.write_all(&inputs)?;
+    ensure_distinct(&inputs)?;
 
     let folder = root.join(command.working_directory.as_str());
     let line = load_action(&cas, &Default::default(), args.action).await?.command_line();
     let _ = writeln!(
         io::stderr(),
         "Input files: {}\nFolder:      {}\nCommand:     {}",
-        inputs.files.len(),
+        downloads.values().map(Vec::len).sum::<usize>(),
         Printable(&folder.to_string_lossy()),
         Printable(&line)
     );
@@ -130,95 +134,22 @@ fn execute(command: Command, folder: &Path) -> anyhow::Result<()> {
     })
 }
 
-/// The entries of an input tree, with paths from its root. A directory comes before those in it.
-#[derive(Default)]
-struct Inputs {
-    directories: Vec<PathBuf>,
-    files: Vec<(PathBuf, FileNode)>,
-    links: Vec<(PathBuf, String)>,
-}
-
-impl Inputs {
-    async fn list(cas: &dyn Cas, root: Digest) -> anyhow::Result<Self> {
-        let mut inputs = Self::default();
-        let mut pending = vec![(PathBuf::new(), root)];
-        let mut entries = 0;
-        while !pending.is_empty() {
-            let batch = pending.split_off(pending.len().saturating_sub(CONCURRENT_READS));
-            let read =
-                future::try_join_all(batch.iter().map(|(_, digest)| read_directory(cas, *digest)))
-                    .await;
-            let read = read.context(
-                "cannot read the input tree; clients upload it only for remote execution",
-            )?;
-            for ((path, _), directory) in batch.into_iter().zip(read) {
-                entries += directory.names().count();
-                anyhow::ensure!(
-                    entries <= MAX_ENTRIES,
-                    "the input tree has more than {MAX_ENTRIES} entries"
-                );
-                pending.extend(
-                    directory
-                        .directories
-                        .iter()
-                        .map(|node| (path.join(node.name.as_str()), node.digest)),
-                );
-                inputs.files.extend(
-                    directory.files.into_iter().map(|node| (path.join(node.name.as_str()), node)),
-                );
-                inputs.links.extend(
-                    directory
-                        .symlinks
-                        .into_iter()
-                        .map(|node| (path.join(node.name.as_str()), node.target)),
-                );
-                inputs.directories.push(path);
-            }
+/// The entries of the input tree, and the folders that the command expects.
+async fn list_inputs(cas: &RemoteCas, root: Digest, command: &Command) -> anyhow::Result<Tree> {
+    let reader = TreeReader { cas, known: &HashMap::new(), progress: &Progress::default() };
+    let listed = reader.list(Path::new(""), root, MAX_ENTRIES).await;
+    let mut inputs = listed
+        .context("cannot read the input tree; clients upload it only for remote execution")?;
+    let parents = command.outputs.iter().filter_map(|output| output.path.parent());
+    for folder in parents.chain([command.working_directory.clone()]) {
+        let folder = Path::new(folder.as_str());
+        // No folder takes the place of an input, or is made behind an input's symlink.
+        let mut above = folder.ancestors().filter_map(|path| inputs.get(path));
+        if above.all(|entry| entry.kind == EntryKind::Folder) {
+            inputs.insert(folder.to_owned(), EntryKind::Folder.into());
         }
-        Ok(inputs)
     }
-
-    async fn download(&self, cas: &dyn Cas, root: &Path, command: &Command) -> anyhow::Result<()> {
-        let parents = command.outputs.iter().filter_map(|output| output.path.parent());
-        let needed = parents
-            .chain([command.working_directory.clone()])
-            .map(|path| PathBuf::from(path.as_str()));
-        // A directory at or below an input symlink is not created, because it would take the
-        // symlink's place.
-        let needed =
-            needed.filter(|path| !self.links.iter().any(|(link, _)| path.starts_with(link)));
-        for path in self.directories.iter().cloned().chain(needed) {
-            fs::create_dir_all(root.join(&path))
-                .with_context(|| format!("cannot make {path:?}"))?;
-        }
-        let downloads = stream::iter(&self.files).map(async |(path, file)| {
-            download_file(cas, file, &root.join(path))
-                .await
-                .with_context(|| format!("cannot download {path:?}"))
-        });
-        downloads.buffer_unordered(CONCURRENT_READS).try_collect::<()>().await?;
-        for (path, target) in &self.links {
-            symlink(target, root.join(path)).with_context(|| format!("cannot make {path:?}"))?;
-        }
-        Ok(())
-    }
-}
-
-async fn download_blob(cas: &dyn Cas, digest: Digest, path: &Path) -> anyhow::Result<fs::File> {
-    let mut pieces = cas.get(digest, ReadOptions::ALL).await?.into_stream();
-    let mut file = tokio::fs::File::create_new(path).await?;
-    while let Some(piece) = pieces.try_next().await? {
-        file.write_all(&piece).await?;
-    }
-    file.flush().await?;
-    Ok(file.into_std().await)
-}
-
-async fn download_file(cas: &dyn Cas, node: &FileNode, path: &Path) -> anyhow::Result<()> {
-    let file = download_blob(cas, node.digest, path).await?;
-    let usual_mode = if node.is_executable { 0o755 } else { 0o644 };
-    file.set_permissions(Permissions::from_mode(node.properties.unix_mode.unwrap_or(usual_mode)))?;
-    Ok(node.properties.mtime.map_or(Ok(()), |mtime| file.set_modified(mtime))?)
+    Ok(inputs)
 }
 
 /// `replay-HASH`, or else the first of `replay-HASH-2`, `replay-HASH-3`, … that does not exist.

@@ -18,16 +18,16 @@ use http::HeaderMap;
 use tonic::transport::Channel;
 
 use super::{
-    INVALID_ENTRY, Saved,
-    attributes::PERMISSIONS,
-    contents::{self, Contents, SavedItem, SavedItemKind},
-    find_saves,
-    paths::SavedPaths,
-    record_of,
-    restore::{self, RestorePlan, make_writable_folder},
-    scan::TreeScan,
+    INVALID_ENTRY, Saved, attributes::PERMISSIONS, contents, find_saves, paths::SavedPaths,
+    record_of, restore, scan::TreeScan,
 };
-use crate::{connection::Connection, progress::Progress, remote_cas::RemoteCas, retry::is_denied};
+use crate::{
+    connection::Connection,
+    file_tree::{EntryKind, Tree, make_writable},
+    progress::Progress,
+    remote_cas::RemoteCas,
+    retry::is_denied,
+};
 
 /// The entries of `cache save` that one credential reaches.
 #[derive(Clone, Debug)]
@@ -106,11 +106,12 @@ impl FolderCache {
             (String::new(), Some(attributes), saved.content_bytes);
         let record = Saved { key, root, attributes, paths, content_bytes, description: None };
         let contents = contents::read(&self.0, &[record], &local, &progress, max_items).await?;
-        let bytes = contents.values().map(SavedItem::size_bytes).fold(0, u64::saturating_add);
+        let bytes = contents::size_bytes(&contents);
         anyhow::ensure!(bytes <= content_bytes, INVALID_ENTRY);
         remove_others(folder, &mut local, &contents)?;
-        let plan = RestorePlan::new(&contents, &locations, &local, PERMISSIONS)?;
-        restore::write(&self.0, plan, &locations, &progress).await.map(drop)
+        restore::write(&self.0, &contents, &locations, &local, PERMISSIONS, &progress)
+            .await
+            .map(drop)
     }
 }
 
@@ -129,15 +130,15 @@ fn whole_folder() -> anyhow::Result<SavedPaths> {
 }
 
 /// Removes from `base` and from its scan what `contents` lacks, or has as another kind of file.
-fn remove_others(base: &Path, local: &mut TreeScan, contents: &Contents) -> anyhow::Result<()> {
+fn remove_others(base: &Path, local: &mut TreeScan, contents: &Tree) -> anyhow::Result<()> {
     for (path, _) in local.metadata.iter().filter(|(_, metadata)| metadata.is_dir()) {
-        make_writable_folder(&base.join(path), PERMISSIONS)?;
+        make_writable(&base.join(path))?;
     }
     let others = local.metadata.extract_if(.., |path, metadata| {
         !contents.get(path).is_some_and(|item| match item.kind {
-            SavedItemKind::File { .. } => metadata.is_file(),
-            SavedItemKind::Symlink(_) => metadata.is_symlink(),
-            SavedItemKind::Folder => metadata.is_dir(),
+            EntryKind::File { .. } => metadata.is_file(),
+            EntryKind::Symlink(_) => metadata.is_symlink(),
+            EntryKind::Folder => metadata.is_dir(),
         })
     });
     // A folder sorts before its entries.

@@ -87,8 +87,8 @@ impl RestoreLocations {
         Some(location.iter().chain(path.strip_prefix(outermost).ok()?).collect())
     }
 
-    pub(super) fn parents(&self) -> impl Iterator<Item = &Path> {
-        self.0.values().filter_map(|location| location.parent())
+    pub(super) fn roots(&self) -> impl Iterator<Item = PathBuf> {
+        self.0.values().cloned()
     }
 }
 

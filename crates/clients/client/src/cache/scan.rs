@@ -34,6 +34,13 @@ pub(super) struct TreeScan {
     pub(super) vanished: BTreeSet<PathBuf>,
 }
 
+/// The first half of a scan, which has read no file yet.
+pub(super) struct TreeListing {
+    root: TreeNode,
+    metadata: BTreeMap<PathBuf, Metadata>,
+    vanished: BTreeSet<PathBuf>,
+}
+
 /// Walks the folders below `base`.
 struct DirectoryWalker<'a> {
     base: &'a Path,
@@ -48,14 +55,9 @@ enum TreeNode {
     Folder(BTreeMap<String, TreeNode>),
 }
 
-impl TreeScan {
-    /// Scans those of `paths` that exist in `base`.
-    pub(super) fn of(base: &Path, paths: &SavedPaths) -> anyhow::Result<Self> {
-        Self::without(base, paths, &BTreeSet::new())
-    }
-
-    /// Like [`TreeScan::of`], as if the files `excluded` did not exist.
-    pub(super) fn without(
+impl TreeListing {
+    /// Lists those of `paths` that exist in `base`, as if the files `excluded` did not exist.
+    pub(super) fn of(
         base: &Path,
         paths: &SavedPaths,
         excluded: &BTreeSet<PathBuf>,
@@ -74,7 +76,25 @@ impl TreeScan {
             }
             *node = listed;
         }
-        let DirectoryWalker { found: mut metadata, mut vanished, .. } = walker;
+        Ok(Self { root, metadata: walker.found, vanished: walker.vanished })
+    }
+
+    /// The path and the size of the largest file.
+    pub(super) fn largest_file(&self) -> Option<(&Path, u64)> {
+        let files = self.metadata.iter().filter(|(_, metadata)| metadata.is_file());
+        files.map(|(path, metadata)| (&**path, metadata.len())).max_by_key(|(_, size)| *size)
+    }
+}
+
+impl TreeScan {
+    /// Scans those of `paths` that exist in `base`.
+    pub(super) fn of(base: &Path, paths: &SavedPaths) -> anyhow::Result<Self> {
+        Self::hash(base, TreeListing::of(base, paths, &BTreeSet::new())?)
+    }
+
+    /// Reads the files of `listing`.
+    pub(super) fn hash(base: &Path, listing: TreeListing) -> anyhow::Result<Self> {
+        let TreeListing { root, mut metadata, mut vanished } = listing;
         let files = metadata.iter().filter(|(_, it)| it.is_file()).map(|(path, _)| &**path);
         let files = hash_all(base, &files.collect::<Vec<_>>())?;
         let unhashed =

@@ -16,7 +16,7 @@ use bbb_tool_wire::go::Output;
 
 use crate::{
     age,
-    destination::{Destination, cannot_write},
+    destination::{cannot_write, temporary_beside},
 };
 
 /// As in Go's own cache, a file is removed after five days without use, and that is checked once a
@@ -83,8 +83,9 @@ impl LocalCache {
     /// Stores the description of an output whose blob is here, and returns the blob's file.
     pub(super) fn put(&self, output: &Output) -> anyhow::Result<PathBuf> {
         let path = self.0.join("actions").join(&output.action);
-        Destination { path, mode_and_mtime: None }
-            .replace_with(&mut &*serde_json::to_vec(output)?)?;
+        let mut file = temporary_beside(&path)?;
+        file.write_all(&serde_json::to_vec(output)?).with_context(|| cannot_write(&path))?;
+        file.persist(&path).with_context(|| cannot_write(&path))?;
         Ok(self.blob_path(output.blob.digest()?))
     }
 

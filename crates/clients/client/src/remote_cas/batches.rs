@@ -1,5 +1,5 @@
 //! The batch calls of [`RemoteCas`]: `FindMissingBlobs`, `BatchReadBlobs` and `BatchUpdateBlobs`.
-//! All digests of one call must have the same digest function.
+//! All digests of one call must have the same digest function. Also asks for the node's size limit.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,8 @@ use bbb_reapi::{
     proto::{
         reapi::{
             BatchReadBlobsRequest, BatchUpdateBlobsRequest, FindMissingBlobsRequest,
-            batch_update_blobs_request,
+            GetCapabilitiesRequest, batch_update_blobs_request,
+            capabilities_client::CapabilitiesClient,
             content_addressable_storage_client::ContentAddressableStorageClient,
         },
         rpc,
@@ -101,6 +102,18 @@ impl RemoteCas {
             answer.responses.into_iter().try_for_each(|blob| self.check(blob.status))
         };
         self.connection.retrying_hedged(attempt).await
+    }
+
+    /// The size of the largest blob that the node stores, if it names one.
+    pub(crate) async fn max_blob_bytes(&self) -> anyhow::Result<Option<u64>> {
+        let attempt = |_| async move {
+            let request = GetCapabilitiesRequest { instance_name: self.instance.to_string() };
+            let mut client = CapabilitiesClient::new(self.connection.channel.clone());
+            self.response_message(client.get_capabilities(self.connection.request(request)).await)
+        };
+        let cache = self.connection.retrying_hedged(attempt).await?.cache_capabilities;
+        let limit = cache.unwrap_or_default().max_cas_blob_size_bytes;
+        Ok(u64::try_from(limit).ok().filter(|limit| *limit > 0))
     }
 
     pub(super) fn response_message<T>(

@@ -2,6 +2,7 @@
 //! Linux sandbox, on which this crate must not depend, so the binary passes in an [`ImageRunner`].
 
 use std::{
+    collections::HashMap,
     io::{self, Write as _},
     path::{Path, PathBuf},
 };
@@ -16,9 +17,9 @@ use bbb_platform::{
 use bbb_reapi::Command;
 use futures::future::BoxFuture;
 
-use super::download_blob;
 use crate::{
     image::{self, ResolvedImage},
+    progress::Progress,
     remote_cas::RemoteCas,
 };
 
@@ -85,11 +86,13 @@ pub(super) async fn download(
     let scratch = scratch
         .with_context(|| format!("cannot make a folder for the image in {}", parent.display()))?;
     let mut layers = Vec::new();
+    let mut downloads = HashMap::<_, Vec<_>>::new();
     for (index, digest) in image.layers.into_iter().enumerate() {
         let path = scratch.path().join(format!("layer-{index}"));
-        download_blob(cas, digest, &path).await.context("cannot download the image")?;
+        downloads.entry(digest).or_default().push(path.clone());
         layers.push(path);
     }
+    cas.download(&downloads, &Progress::default()).await.context("cannot download the image")?;
     Ok(ImageCommand {
         command,
         options,

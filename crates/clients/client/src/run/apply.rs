@@ -1,9 +1,9 @@
 //! The option `--apply`: asks the worker what differs from the sent files after the command, and
-//! makes the same changes here. `writer` does that, and trusts nothing that the worker says.
+//! makes the same changes here. `changes` does that, and trusts nothing that the worker says.
 
-mod writer;
+mod changes;
 
-use std::{collections::HashMap, env, fs, path::PathBuf};
+use std::{env, fs, path::PathBuf};
 
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
@@ -14,9 +14,9 @@ use bbb_git::{
 };
 use bbb_reapi::proto::reapi;
 
-use self::writer::{Content, Writer};
+use self::changes::Applier;
 use super::{CHECKOUT, git::Checkout, listing::Listing, notices, scan::ScannedFiles};
-use crate::{destination::Destination, progress::Progress, remote_cas::RemoteCas, warn};
+use crate::{file_tree::EntryKind, progress::Progress, remote_cas::RemoteCas, warn};
 
 /// Enough for a million changes.
 const MAX_LIST_BYTES: u64 = 512 << 20;
@@ -78,25 +78,21 @@ impl SentCheckout<'_> {
         let list = bbb_reapi::digest(Function::Sha256, &list.digest.clone().unwrap_or_default())?;
         anyhow::ensure!(list.size_bytes() <= MAX_LIST_BYTES, "their list is too long");
         let (_, json) = cas.read([list]).await?.pop().context("their list is missing")?;
-        // The checkout changes only once all files are here, and each path is checked right before.
-        let fetched = tempfile::tempdir()?;
-        let (mut changes, mut destinations) = (Vec::new(), HashMap::new());
+        let mut changes = Vec::new();
         for Change { path, content } in serde_json::from_slice::<Vec<Change>>(&json)? {
-            let content = match content {
-                None => Content::Nothing,
-                Some(ChangedContent::Symlink(target)) => Content::Symlink(target),
+            let kind = match content {
+                None => None,
+                Some(ChangedContent::Symlink(target)) => Some(EntryKind::Symlink(target)),
                 Some(ChangedContent::File { hash, size_bytes, is_executable }) => {
                     let digest = Digest::parse(Function::Sha256, &hash, size_bytes.try_into()?)?;
-                    let source = fetched.path().join(digest.hex().as_str());
-                    let destination = Destination { path: source.clone(), mode_and_mtime: None };
-                    destinations.insert(digest, vec![destination]);
-                    Content::File { source, is_executable }
+                    Some(EntryKind::File { digest, is_executable })
                 }
             };
-            changes.push((path, content));
+            changes.push((path, kind));
         }
-        cas.download(&destinations, &Progress::new("Fetching")).await?;
-        let written = Writer::new(self).write_all(changes)?;
+        let mut applier = Applier::new(self);
+        cas.download(&applier.stage(&changes)?, &Progress::new("Fetching")).await?;
+        let written = applier.write_all(changes)?;
         if !written.applied.is_empty() {
             warn(&format!("applied the changes of {}", notices::some_of(&written.applied)));
         }

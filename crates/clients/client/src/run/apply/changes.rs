@@ -1,34 +1,27 @@
-//! Makes the changes of `--apply` in the checkout. Whatever they say, it writes nothing outside of
-//! the checkout, through a symlink, into a git folder or at a path that git ignores. It replaces or
-//! removes only what is still as it was sent.
+//! Decides which changes of `--apply` are made in the checkout. Whatever they say, none is made in a
+//! git folder or at a path that git ignores. Only what is still as it was sent is replaced or
+//! removed, which is checked after the download and right before the change.
 
 use std::{
-    collections::HashSet,
-    fs::{self, File, Metadata, Permissions},
+    collections::{HashMap, HashSet},
+    fs::Metadata,
     io::{self, ErrorKind},
-    os::unix::{
-        ffi::OsStrExt as _,
-        fs::{MetadataExt as _, PermissionsExt as _, symlink},
-    },
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
-use anyhow::Context as _;
+use bbb_digest::Digest;
 use bbb_git::{ObjectId, mode};
 
 use super::SentCheckout;
 use crate::{
-    destination::Destination,
+    file_tree::{EntryKind, Tree, TreeEntry, TreeWriter, with_executable_bits},
     run::scan::{hash, split},
 };
 
-/// What a path is to hold.
-pub(super) enum Content {
-    Nothing,
-    File { source: PathBuf, is_executable: bool },
-    Symlink(String),
-}
+/// A path in the checkout and its new content, or `None` if it is removed.
+type PathChange = (String, Option<EntryKind>);
 
 #[derive(Default)]
 pub(super) struct Written {
@@ -37,8 +30,9 @@ pub(super) struct Written {
     pub(super) refused: Vec<(String, String)>,
 }
 
-pub(super) struct Writer<'a> {
+pub(super) struct Applier<'a> {
     sent: SentCheckout<'a>,
+    writer: TreeWriter,
     /// The device and the inode of each git folder, which may be in the checkout under any name.
     git_folders: HashSet<(u64, u64)>,
     /// The folders that stay even if they become empty: the current one, and those of submodules.
@@ -48,7 +42,7 @@ pub(super) struct Writer<'a> {
     written: Written,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> Applier<'a> {
     pub(super) fn new(sent @ SentCheckout { checkout, listing, .. }: SentCheckout<'a>) -> Self {
         let submodules = listing.repositories.iter().filter_map(|it| it.submodule.as_ref());
         let folders =
@@ -57,6 +51,7 @@ impl<'a> Writer<'a> {
         let lasting = listing.submodules.iter().chain([&checkout.subfolder]).map(String::as_str);
         Self {
             sent,
+            writer: TreeWriter::new([checkout.root.clone()]),
             git_folders,
             lasting_folders: lasting.collect(),
             modified: SystemTime::now(),
@@ -64,11 +59,23 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// The temporary paths to which the files of `changes` must be downloaded.
+    pub(super) fn stage(
+        &mut self,
+        changes: &[PathChange],
+    ) -> anyhow::Result<HashMap<Digest, Vec<PathBuf>>> {
+        let allowed = changes.iter().filter(|(path, _)| self.obstacle(path).is_ok());
+        let root = &self.sent.checkout.root;
+        let entry = |(path, kind): &PathChange| Some((root.join(path), kind.clone()?.into()));
+        let entries = Tree::from_iter(allowed.filter_map(entry));
+        self.writer.stage(&entries)
+    }
+
     /// Removals make way for the rest, and changed rules decide about the other new files.
-    pub(super) fn write_all(mut self, changes: Vec<(String, Content)>) -> anyhow::Result<Written> {
+    pub(super) fn write_all(mut self, changes: Vec<PathChange>) -> anyhow::Result<Written> {
         let listed = HashSet::<_>::from_iter(self.sent.listing.files.iter().map(String::as_str));
         let (removed, others): (Vec<_>, Vec<_>) =
-            changes.into_iter().partition(|(_, content)| matches!(content, Content::Nothing));
+            changes.into_iter().partition(|(_, content)| content.is_none());
         let (rules, others) =
             others.into_iter().partition(|(path, _)| split(path).1 == ".gitignore");
         for changes in [removed, rules, others] {
@@ -78,81 +85,54 @@ impl<'a> Writer<'a> {
                 |path: &&str| !listed.contains(path) && matches!(self.obstacle(path), Ok(None));
             let ignored = self.ignored(paths.filter(is_new))?;
             for (path, content) in changes.into_iter().filter(|(path, _)| !ignored.contains(path)) {
-                match self.write(&path, &content) {
+                match self.write(&path, content) {
                     Ok(false) => {}
                     Ok(true) => self.written.applied.push(path),
                     Err(error) => self.written.refused.push((path, format!("{error:#}"))),
                 }
             }
         }
+        self.writer.finish()?;
         self.written.applied.sort();
         Ok(self.written)
     }
 
     /// Returns whether it has changed something.
-    fn write(&mut self, path: &str, content: &Content) -> anyhow::Result<bool> {
+    fn write(&mut self, path: &str, content: Option<EntryKind>) -> anyhow::Result<bool> {
         if let Some(folder) = self.obstacle(path)? {
-            anyhow::ensure!(matches!(content, Content::Nothing), "{folder:?} is no folder here");
+            anyhow::ensure!(content.is_none(), "{folder:?} is no folder here");
             return Ok(false);
         }
         let absolute = self.sent.checkout.root.join(path);
         let found = metadata(&absolute)?;
         let current = found.as_ref().map(|it| self.entry_at(&absolute, it)).transpose()?.flatten();
-        if current == self.entry_of(content)? {
+        let (current_content, current_git_entry) = current.unzip();
+        if current_content == content {
             return Ok(false);
         }
         let sent = self.sent.files.as_git_entry(path);
-        if current != sent {
+        if current_git_entry != sent {
             anyhow::ensure!(sent.is_some(), "a file that was not sent has that name here");
             anyhow::bail!("it has changed here during the call");
         }
-        if found.as_ref().is_some_and(Metadata::is_dir) {
-            remove_empty_folders(&absolute)
-                .ok()
-                .context("the folder of that name has other files here")?;
+        let Some(kind) = content else {
+            self.writer.remove(&absolute)?;
+            let folders = path.rmatch_indices('/').map(|(end, _)| &path[..end]);
+            let mut folders = folders.take_while(|folder| !self.lasting_folders.contains(folder));
+            let _not_empty = folders
+                .try_for_each(|folder| self.writer.remove(&self.sent.checkout.root.join(folder)));
+            return Ok(true);
+        };
+        let mut entry = TreeEntry::from(kind);
+        if let EntryKind::File { is_executable, .. } = entry.kind {
+            // The file keeps the other permissions of the one that it replaces.
+            let earlier = found.filter(Metadata::is_file);
+            entry.mode = earlier.map(|earlier| with_executable_bits(earlier.mode(), is_executable));
+            self.modified += Duration::from_micros(1);
+            entry.modified = Some(self.modified);
         }
-        let parent = self.sent.checkout.root.join(split(path).0);
-        match content {
-            Content::Nothing => {
-                fs::remove_file(&absolute)?;
-                let folders = path.rmatch_indices('/').map(|(end, _)| &path[..end]);
-                let mut folders = folders.take_while(|it| !self.lasting_folders.contains(it));
-                let _not_empty =
-                    folders.try_for_each(|it| fs::remove_dir(self.sent.checkout.root.join(it)));
-            }
-            Content::Symlink(target) => {
-                fs::create_dir_all(&parent)?;
-                let link =
-                    tempfile::Builder::new().make_in(parent, |path| symlink(target, path))?;
-                link.persist(&absolute)?;
-            }
-            Content::File { source, is_executable } => {
-                fs::create_dir_all(parent)?;
-                self.write_file(absolute, source, *is_executable, found.filter(Metadata::is_file))?;
-            }
-        }
+        self.writer.write(&absolute, &entry)?;
         Ok(true)
-    }
-
-    /// The file keeps the other permissions of the `earlier` one, or gets those of the umask.
-    fn write_file(
-        &mut self,
-        path: PathBuf,
-        source: &Path,
-        is_executable: bool,
-        earlier: Option<Metadata>,
-    ) -> anyhow::Result<()> {
-        let destination = Destination { path, mode_and_mtime: None };
-        let mut file = destination.temporary()?;
-        io::copy(&mut File::open(source)?, file.as_file_mut())?;
-        let mut mode = earlier.map_or_else(|| file.as_file().metadata(), Ok)?.mode() & 0o777;
-        if is_executable != (mode & 0o100 != 0) {
-            mode = if is_executable { mode | (mode & 0o444) >> 2 } else { mode & !0o111 };
-        }
-        file.as_file().set_permissions(Permissions::from_mode(mode))?;
-        self.modified += Duration::from_micros(1);
-        file.as_file().set_modified(self.modified)?;
-        destination.persist(file)
     }
 
     /// The first of the folders around `path` in whose place is a file or a symlink. Fails if the
@@ -191,30 +171,29 @@ impl<'a> Writer<'a> {
         Ok(ignored)
     }
 
-    /// The mode and the blob of a file or symlink, as `ScannedFiles::as_git_entry` has them.
-    fn entry_at(&self, path: &Path, found: &Metadata) -> anyhow::Result<Option<(u32, ObjectId)>> {
+    /// The content of a file or symlink, with its mode and blob as `ScannedFiles::as_git_entry` has them.
+    fn entry_at(
+        &self,
+        path: &Path,
+        found: &Metadata,
+    ) -> anyhow::Result<Option<(EntryKind, (u32, ObjectId))>> {
         let format = self.sent.checkout.format;
         if found.is_symlink() {
             let target = path.read_link()?;
-            return Ok(Some((mode::SYMLINK, format.blob_id(target.as_os_str().as_bytes()))));
+            let blob = format.blob_id(target.as_os_str().as_bytes());
+            return Ok(Some((
+                EntryKind::Symlink(target.display().to_string()),
+                (mode::SYMLINK, blob),
+            )));
         }
         if found.is_dir() {
             return Ok(None);
         }
         anyhow::ensure!(found.is_file(), "a special file has that name here");
-        Ok(Some((file_mode(found.mode() & 0o100 != 0), hash(path, found.len(), format)?.blob)))
-    }
-
-    fn entry_of(&self, content: &Content) -> anyhow::Result<Option<(u32, ObjectId)>> {
-        let format = self.sent.checkout.format;
-        Ok(match content {
-            Content::Nothing => None,
-            Content::Symlink(target) => Some((mode::SYMLINK, format.blob_id(target.as_bytes()))),
-            Content::File { source, is_executable } => Some((
-                file_mode(*is_executable),
-                hash(source, source.metadata()?.len(), format)?.blob,
-            )),
-        })
+        let hashes = hash(path, found.len(), format)?;
+        let is_executable = found.mode() & 0o100 != 0;
+        let mode = if is_executable { mode::EXECUTABLE } else { mode::FILE };
+        Ok(Some((EntryKind::File { digest: hashes.digest, is_executable }, (mode, hashes.blob))))
     }
 }
 
@@ -225,22 +204,6 @@ fn may_be_git_folder(name: &str) -> bool {
     let name = name.replace(is_invisible, "");
     let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
     name.eq_ignore_ascii_case(".git") || name.eq_ignore_ascii_case("git~1")
-}
-
-/// Like git, this lets no empty folder stand in the way. It fails at the first other entry.
-fn remove_empty_folders(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if !entry.file_type()?.is_dir() {
-            return Err(ErrorKind::DirectoryNotEmpty.into());
-        }
-        remove_empty_folders(&entry.path())?;
-    }
-    fs::remove_dir(folder)
-}
-
-const fn file_mode(is_executable: bool) -> u32 {
-    if is_executable { mode::EXECUTABLE } else { mode::FILE }
 }
 
 /// `None` if nothing is at `path`. A symlink is not followed.
@@ -272,7 +235,7 @@ mod tests {
             output.stdout
         };
         shell(
-            "mkdir outside work; echo 1 >outside/old; echo 2 >new; cd work; git init -q --separate-git-dir=store
+            "mkdir outside work; echo 1 >outside/old; cd work; git init -q --separate-git-dir=store
              printf '/store\\n*.key\\n' >.gitignore; echo 3 >my.key; ln -s ../outside link",
         );
         let checkout = Checkout::of_submodule(&top.path().join("work")).unwrap();
@@ -305,16 +268,21 @@ mod tests {
             "link/new",
             "made/new",
         ];
-        let mut changes = vec![("made".to_owned(), Content::Symlink("../outside".into()))];
+        let digest = Digest::empty(bbb_digest::Function::Sha256);
+        let mut changes = vec![("made".to_owned(), Some(EntryKind::Symlink("../outside".into())))];
         for path in refused.into_iter().chain(["my.key", "other.key"]) {
-            let file = Content::File { source: top.path().join("new"), is_executable: true };
+            let file = EntryKind::File { digest, is_executable: true };
             changes.extend(
-                [file, Content::Nothing, Content::Symlink("x".into())]
+                [Some(file), None, Some(EntryKind::Symlink("x".into()))]
                     .map(|it| (path.to_owned(), it)),
             );
         }
         let sent = SentCheckout { checkout: &checkout, listing: &listing, files: &files };
-        let written = Writer::new(sent).write_all(changes).unwrap();
+        let mut applier = Applier::new(sent);
+        for path in &applier.stage(&changes).unwrap()[&digest] {
+            std::fs::write(path, "").unwrap();
+        }
+        let written = applier.write_all(changes).unwrap();
         assert_eq!(written.applied, ["made"]);
         assert_eq!(
             HashSet::<_>::from_iter(written.refused.iter().map(|it| &*it.0)),
