@@ -24,7 +24,8 @@ use crate::{
     write_through::WriteThrough,
 };
 
-/// The size of the tree cache used for writing back results.
+/// The size of the tree cache used for writing back results. A result with a larger tree waits for
+/// all earlier blobs instead of its own.
 const WRITE_BACK_TREE_BYTES: u64 = 4 << 20;
 
 /// The settings of [`Tiers`].

@@ -5,6 +5,7 @@
 //! the pending entries of a previous run.
 
 mod gathering;
+mod large_trees;
 
 use std::{io::Write as _, path::Path, sync::atomic::Ordering};
 

@@ -194,7 +194,8 @@ impl WriteBackQueue {
             Ok(None) => return Ok(UploadOutcome::Dropped("wrong checksum".to_owned())),
             Err(error) => return Ok(self.unreadable(entry, &error)),
         };
-        if let Some(blob) = self.pending_blob_of(target, entry.digest, &result).await? {
+        let number = Some(entry.number);
+        if let Some(blob) = self.pending_blob_of(target, entry.digest, &result, number).await? {
             return Ok(UploadOutcome::Blocked(blob));
         }
         // A message takes about twice its length in memory.

@@ -174,6 +174,14 @@ impl Backlog {
         entries
     }
 
+    /// The number of the instance's last pending blob that came before the entry `number`.
+    pub(super) fn last_blob_before(&self, instance: &InstanceName, number: u64) -> Option<u64> {
+        let entries = self.items.values().map(|item| &item.entry);
+        let blobs =
+            entries.filter(|entry| entry.kind == EntryKind::Blob && entry.instance == *instance);
+        blobs.map(|blob| blob.number).filter(|earlier| *earlier < number).max()
+    }
+
     /// Whether a later result of the same action is pending.
     pub(super) fn is_superseded(&self, entry: &QueueEntry) -> bool {
         self.find(&entry.instance, entry.kind, entry.digest) != Some(entry)

@@ -325,11 +325,15 @@ impl WriteBackQueue {
 
     /// The queue entry number of the latest pending blob that a result needs; `None` if it needs no
     /// pending blob.
+    ///
+    /// If its output folders have too many files to list, the result counts as needing every blob
+    /// that came before it. `number` is its own, or `None` if it is not in the queue yet.
     pub(super) async fn pending_blob_of(
         &self,
         target: &UploadTarget,
         action: Digest,
         result: &ActionResult,
+        number: Option<u64>,
     ) -> Result<Option<u64>> {
         if self.pending_counts().blobs == 0 {
             return Ok(None);
@@ -337,6 +341,10 @@ impl WriteBackQueue {
         let needed = match target.trees.referenced_blobs(action, result).await {
             Ok(needed) => needed,
             Err(TreeError::Storage(Error::Missing(digest))) => vec![digest],
+            Err(TreeError::Storage(Error::Full { .. })) => {
+                let before = number.unwrap_or(u64::MAX);
+                return Ok(self.state().backlog.last_blob_before(&target.instance, before));
+            }
             Err(TreeError::Storage(error)) => return Err(error),
             // No client is served such a result.
             Err(TreeError::Invalid { .. }) => Vec::new(),

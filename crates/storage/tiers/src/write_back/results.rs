@@ -25,7 +25,7 @@ impl QueuedResults {
     async fn would_overtake(&self, action: Digest, result: &ActionResult) -> Result<bool> {
         let Self { queue, target, .. } = self;
         Ok(queue.pending_result(&target.instance, action).is_some()
-            || queue.pending_blob_of(target, action, result).await?.is_some())
+            || queue.pending_blob_of(target, action, result, /* number */ None).await?.is_some())
     }
 }
 
