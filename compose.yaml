@@ -41,7 +41,7 @@ x-node: &node
   cap_drop: [ALL]
   # The sandbox creates namespaces and mounts /proc.
   security_opt: [apparmor=unconfined, seccomp=unconfined, systempaths=unconfined]
-  # Up to an hour for running calls of `run`, 25 s for the drain, and 15 s to copy pending writes and close.
+  # Up to an hour for the jobs of `run`, 25 s for the drain, and 15 s to copy pending writes and close.
   stop_grace_period: 3640s
   healthcheck: *healthcheck
   depends_on:

@@ -21,6 +21,10 @@ not_found=$work/not-found
 [ -z "${CI:-}" ] || unset CI BBB_SKIPS
 # Chromium, skopeo and others would write to the user's home.
 export XDG_CONFIG_HOME=$work/settings XDG_DATA_HOME=$work/user-data
+# The work folder is inside this repository, which `cache restore` would take for a job's checkout.
+export GIT_CEILING_DIRECTORIES=${work%/*}
+# Otherwise a node that stops after a step of a CI job would wait five minutes for the next step.
+export BBB_TEST_JOB_WAIT_SPEEDUP=3600000
 
 # shellcheck disable=SC2034 # read by scripts/bazel.sh
 bazel_log=$log bazel_short_lived=yes

@@ -61,6 +61,8 @@ class Node:
             "AWS_ACCESS_KEY_ID": self.name,
             "AWS_SECRET_ACCESS_KEY": "not-a-secret",
             "AWS_EC2_METADATA_DISABLED": "true",
+            # Otherwise a stop after a step of a CI job would wait five minutes for the next step.
+            "BBB_TEST_JOB_WAIT_SPEEDUP": "3600000",
         }
         # For the requests of the test.
         self.headers: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Nodes and workers that stop gracefully fail no call."""
+"""Nodes and workers that stop gracefully fail no call, and let their CI jobs end."""
 
 import signal
 import socket
@@ -10,11 +10,14 @@ import pytest
 from lab.cluster import Cluster
 from lab.complaints import NODE_IS_LOST, STOPS_AT_ONCE
 from lab.node import Node
-from lab.runners import Checkout, RunningCall, show
+from lab.runners import SHORT_HOLD, Checkout, RunningCall, show
 from lab.settings import BINARY
 from lab.tasks import wait_until
 
 WAITING = "Waiting up to 60 minutes for calls of run: "
+ONE_JOB = "the next steps of 1 CI job"
+# A stop waits for CI jobs, as it does outside of tests.
+WAITS_FOR_JOBS = {"BBB_TEST_JOB_WAIT_SPEEDUP": "1"}
 
 
 def flags(gates: Path) -> list[str]:
@@ -80,6 +83,68 @@ async def test_a_stopping_worker_finishes_its_call_and_takes_no_other(
         (gates / "open").touch()
         await passes(call)
     await stopping.exited(60)
+
+
+@pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
+@pytest.mark.parametrize("kind", ["single node", "leader", "external worker"])
+async def test_a_stopping_worker_serves_its_ci_job_and_takes_no_other(
+    cluster: Cluster, policy: Path, work: Path, gates: Path, kind: str
+) -> None:
+    cluster.environment |= WAITS_FOR_JOBS
+    cluster.flags.append(f"--policy={policy}")
+    if kind == "external worker":
+        node = await cluster.add_node(0)
+        stopping = await cluster.add_external_worker(node.port, 1, "bbb_worker", flags(gates), **WAITS_FOR_JOBS)
+    else:
+        node = stopping = await cluster.add_node(1, *flags(gates))
+    if kind == "leader":
+        node = await cluster.add_node(0)
+    origin = Checkout(work / "origin", node.url)
+    origin.environment |= {"BBB_TOKEN": "bbb_dev", "CI": "true"}
+    ours, other = (origin.clone(work / job, job=job) for job in ("ours", "other"))
+
+    async def is_shown() -> bool:
+        return "it delays the worker's stop" in (await node.get("/status"))[1].decode()
+
+    await ours.shell("touch generated")
+    await ask_to_stop(stopping, ONE_JOB)
+    with ours.started(*gated(gates, "test -e generated")) as step:
+        assert await step.line() == "begun\n"
+        await wait_until("status shows the job", is_shown, 60)
+        with other.started("true"):
+            await wait_until("the new job is queued", lambda: has_queued(node, 1), 60)
+            (gates / "open").touch()
+            await passes(step)
+            await ours.shell("test -e generated")
+            assert await has_queued(node, 1)
+    await stopping.stop(60)
+    assert STOPS_AT_ONCE in stopping.log()
+
+
+async def test_a_worker_stops_once_the_hold_of_its_ci_job_is_over(cluster: Cluster, work: Path, gates: Path) -> None:
+    cluster.environment |= WAITS_FOR_JOBS | SHORT_HOLD
+    node = await cluster.add_node(1, *flags(gates))
+    checkout = Checkout(work / "checkout", node.url)
+    checkout.environment["BBB_JOB"] = "1"
+    with checkout.started(*gated(gates)) as call:
+        assert await call.line() == "begun\n"
+        await ask_to_stop(node, f"1 on this machine, 1 of its clients, {ONE_JOB}")
+        (gates / "open").touch()
+        await passes(call)
+    await node.exited(60)
+
+
+@pytest.mark.parametrize(("variables", "flag"), [({}, "--preemptible=false"), ({"BBB_JOB": "1"}, "--preemptible")])
+async def test_a_stop_waits_for_no_step_of_a_developer_or_on_a_preemptible_worker(
+    cluster: Cluster, work: Path, variables: dict[str, str], flag: str
+) -> None:
+    cluster.environment |= WAITS_FOR_JOBS
+    node = await cluster.add_node(1, flag)
+    checkout = Checkout(work / "checkout", node.url)
+    checkout.environment |= variables
+    await checkout.run("true")
+    # The runner is held for five minutes.
+    await node.stop(60)
 
 
 @pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")

@@ -42,13 +42,28 @@ async def test_the_calls_of_one_caller_spread_over_the_workers(cluster: Cluster,
         assert [(await call.end()).code for call in calls] == [0, 0]
 
 
+async def test_a_call_prefers_a_regular_worker_to_a_less_busy_preemptible_one(cluster: Cluster, work: Path, gates: Path) -> None:
+    regular = await cluster.add_node(1, f"--sandbox_folder={gates}")
+    spot = await cluster.add_node(4, f"--sandbox_folder={gates}", "--preemptible")
+    checkout = Checkout(work / "checkout", regular.url)
+    with ExitStack() as stack:
+        calls = []
+        for job, worker in (("first", regular), ("second", regular), ("third", spot)):
+            calls.append(stack.enter_context(step(checkout, job, gates / job)))
+            assert await calls[-1].line() == "begun\n"
+            assert worker.runs(f"{gates}/{job}")
+        for job in ("first", "second", "third"):
+            (gates / job).touch()
+        assert [(await call.end()).code for call in calls] == [0, 0, 0]
+
+
 async def test_one_caller_cannot_take_all_places(cluster: Cluster, policy: Path, work: Path, gates: Path) -> None:
     node = await cluster.add_node(1, f"--policy={policy}", f"--sandbox_folder={gates}")
     checkout = Checkout(work / "checkout", node.url)
     checkout.environment["BBB_TOKEN"] = "bbb_dev"
     with step(checkout, "first", gates / "open") as first, step(checkout, "second", gates / "open") as second:
         assert [await first.line(), await second.line()] == ["begun\n"] * 2
-        checkout.environment["BBB_TOKEN"] = "bbb_bob"
+        checkout.environment |= {"BBB_TOKEN": "bbb_bob", "BBB_JOB": "third"}
         await checkout.run("true")
         (gates / "open").touch()
         assert [(await first.end()).code, (await second.end()).code] == [0, 0]

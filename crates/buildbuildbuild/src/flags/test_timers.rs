@@ -12,6 +12,8 @@ pub(crate) const COMPACTION: Speedup = Speedup("BBB_TEST_COMPACTION_SPEEDUP");
 /// Divides the deadline of a bucket operation, the intervals at which certificates and the host's
 /// tools are read again, and the time for which a job holds its runner.
 pub(crate) const TIMEOUTS: Speedup = Speedup("BBB_TEST_TIMEOUT_SPEEDUP");
+/// Divides the longest time for which a stopping worker serves its CI jobs.
+pub(crate) const JOB_WAIT: Speedup = Speedup("BBB_TEST_JOB_WAIT_SPEEDUP");
 /// Divides the time for which the tag of an image is not looked up again.
 pub(crate) const TAGS: Speedup = Speedup("BBB_TEST_TAG_SPEEDUP");
 /// Divides the time after which saves of `run` start from nothing.

@@ -17,7 +17,7 @@ use super::{
     data::open_disk,
     print_summary,
     runner_proxy::RunnerProxy,
-    shutdown::on_this_worker,
+    shutdown::{RunningCalls, call_drain},
     worker::{ClusterAccess, start_executor},
 };
 use crate::{
@@ -58,8 +58,10 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     health::watch_sandbox(&worker.capabilities, &groups.services, report);
     process::spawn_memory_release(&groups.services);
     systemd::notify_ready(None, &groups.services);
-    let stopping = external.clone();
-    let awaited = || Some(stopping.awaited_calls()).filter(|calls| *calls > 0).map(on_this_worker);
+    let call_drain = call_drain(&settings);
+    let external = external.clone().with_call_drain(call_drain.clone());
+    let calls = RunningCalls { on_worker: Some(call_drain), ..RunningCalls::default() };
+    let awaited = || calls.describe();
     let outcome = tokio::select! {
         never = systemd::announce_wait_for_calls(settings.drain_timeout, awaited) => match never {},
         outcome = external.serve(worker.offer, worker.executor, settings.drain_timeout, &groups.worker) => outcome,

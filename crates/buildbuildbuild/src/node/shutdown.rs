@@ -4,24 +4,26 @@
 //! happens first, while the port still serves every call (the drain), and the port closes moments
 //! before the process exits.
 //!
-//! Calls of `run` cannot be repeated, so the node waits for them before the drain. Until they have
-//! ended it remains a full member, because their commands need its port, and may need its scheduler
-//! and its slots.
+//! Calls of `run` cannot be repeated, so the node waits for them before the drain, and for the
+//! next steps of the CI jobs that hold its runners. Until they have ended it remains a full member,
+//! because their commands need its port, and may need its scheduler and its slots.
 
 use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use bbb_html::format::plural;
 use bbb_lifecycle::Signals;
 use bbb_port::{Drain, Health, HealthState, OpenCalls};
 use bbb_scheduler::core::TurnAway;
 use bbb_tiers::Tiers;
-use bbb_worker::{CallDrain, MAX_CALL_WAIT};
+use bbb_worker::{Awaited, CallDrain, MAX_CALL_WAIT};
 use futures::{FutureExt as _, future::OptionFuture};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
+    flags::{Settings, test_timers::JOB_WAIT},
     node::{membership::Membership, scheduler_handle::SchedulerHandle, task_groups::TaskGroups},
     process::systemd,
 };
@@ -102,14 +104,16 @@ impl Shutdown<'_> {
         outcome
     }
 
-    /// Closes the worker to calls of `run`, and waits for those that are running now.
+    /// Waits for the worker's jobs of `run`, and for the other calls that are running now.
     async fn finish_calls(&self) {
         let RunningCalls { on_worker, of_clients, on_external_workers } = &self.calls;
         let has_clients = of_clients.count() > 0;
         let finishing = async {
             let on_worker = OptionFuture::from(on_worker.as_ref().map(CallDrain::finish));
-            tokio::join!(on_worker, of_clients.finish(), on_external_workers.finish());
-            if has_clients {
+            let (had_calls, (), ()) =
+                tokio::join!(on_worker, of_clients.finish(), on_external_workers.finish());
+            // The client of a job's later step may be connected to this node too.
+            if has_clients || had_calls == Some(true) {
                 sleep(DOWNLOAD_GRACE).await;
             }
         };
@@ -246,22 +250,29 @@ impl Shutdown<'_> {
 
 impl RunningCalls {
     /// `None` if there are none. One call can count twice.
-    fn describe(&self) -> Option<String> {
-        let on_worker = self.on_worker.as_ref().map_or(0, CallDrain::awaited);
+    pub(super) fn describe(&self) -> Option<String> {
+        let Awaited { calls, saves, jobs } =
+            self.on_worker.as_ref().map(CallDrain::awaited).unwrap_or_default();
         let (of_clients, on_external) = (self.of_clients.count(), self.on_external_workers.count());
         let parts = [
-            (on_worker, on_this_worker(on_worker)),
+            (calls, format!("{calls} on this machine")),
             (on_external, format!("{on_external} on its external workers")),
             (of_clients, format!("{of_clients} of its clients")),
+            (jobs, format!("the next steps of {}", plural(jobs as u64, "CI job"))),
+            (saves, format!("the upload of {}", plural(saves as u64, "save"))),
         ];
         let parts = parts.into_iter().filter(|(count, _)| *count > 0).map(|(_, text)| text);
         Some(Vec::from_iter(parts).join(", ")).filter(|text| !text.is_empty())
     }
 }
 
-/// Describes the calls of this process's worker.
-pub(super) fn on_this_worker(calls: usize) -> String {
-    format!("{calls} on this machine")
+/// How the worker of this process waits for calls when it stops.
+pub(super) fn call_drain(settings: &Settings) -> CallDrain {
+    // The machine is gone before a hold is over, and needs its short notice for the drain.
+    if settings.placement.is_preemptible {
+        return CallDrain::new(Duration::ZERO);
+    }
+    CallDrain::new(JOB_WAIT.shorten(MAX_CALL_WAIT))
 }
 
 fn time_left(deadline: Instant) -> Duration {

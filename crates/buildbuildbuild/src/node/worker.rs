@@ -87,7 +87,7 @@ pub(super) async fn start(
     if let Some(membership) = membership {
         slots = slots.stepping_aside_while(membership.unfit());
     }
-    let call_drain = CallDrain::default();
+    let call_drain = super::shutdown::call_drain(settings);
     slots = slots.with_call_drain(call_drain.clone());
     slots.with_drain_timeout(settings.drain_timeout).start(&groups.worker);
     Ok((worker.capabilities, call_drain))

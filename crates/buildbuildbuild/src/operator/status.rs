@@ -248,7 +248,8 @@ fn runner_lines(runners: &[RunnerSummary]) -> Vec<String> {
         } else {
             format!(", build {}", format::short(invocation))
         };
-        format!("{}{owner}, {state} on {worker}{build}", format::clip(repository, MAX_NAME_CHARS))
+        let stop = if runner.delays_stop { "; it delays the worker's stop" } else { "" };
+        format!("{}{owner}, {state} on {worker}{build}{stop}", format::clip(repository, MAX_NAME_CHARS))
     };
     let mut lines = Vec::from_iter(runners.iter().take(MAX_LISTED).map(line));
     lines.extend((runners.len() > MAX_LISTED).then(|| "the page /nodes lists more".to_owned()));

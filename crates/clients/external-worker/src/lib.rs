@@ -128,12 +128,13 @@ impl ExternalWorker {
         Ok(welcome.name.replacen(&format!("{SUFFIX}@"), "@", 1))
     }
 
-    /// How many calls of `run` the worker waits for before it stops.
-    pub fn awaited_calls(&self) -> usize {
-        self.call_drain.awaited()
+    /// Sets how the worker waits for calls of `run` before it stops.
+    #[must_use]
+    pub fn with_call_drain(self, call_drain: CallDrain) -> Self {
+        Self { call_drain, ..self }
     }
 
-    /// Takes actions in `tasks` until a signal comes. Then it waits for its calls of `run`, and
+    /// Takes actions in `tasks` until a signal comes. Then it waits for its jobs of `run`, and
     /// lets its actions finish for up to `drain`.
     ///
     /// # Errors

@@ -24,6 +24,8 @@ fn runner() -> RunnerState {
         job_key: 4,
         job_calls: 5,
         is_held: true,
+        is_of_ci: true,
+        delays_stop: true,
         identity: "ann".into(),
         repository: "https://example.com/app".into(),
         image: "docker://rust".into(),

@@ -67,6 +67,10 @@ pub struct RunnerState {
     /// Whether its job's latest call ended less than five minutes ago, so that no other job may get
     /// it.
     pub is_held: bool,
+    /// Whether its latest call was a step of a CI job, whose next step fails without it.
+    pub is_of_ci: bool,
+    /// Whether its worker is stopping, and waits for its call or for its job's next step.
+    pub delays_stop: bool,
     /// The identity of its calls; empty without a policy.
     pub identity: String,
     /// The repository of its calls.

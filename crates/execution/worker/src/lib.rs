@@ -57,7 +57,9 @@ pub use run::runners::{ClusterProxy, OnBuild, SaveStore, StoredSave};
 pub use run::{CommandRunner, FinishedCommand, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;
-pub use slots::{Attach, CallDrain, MAX_CALL_WAIT, MAX_SLOTS_PER_CORE, Slots, default_prefetch};
+pub use slots::{
+    Attach, Awaited, CallDrain, MAX_CALL_WAIT, MAX_SLOTS_PER_CORE, Slots, default_prefetch,
+};
 pub use stage::image::StagedImage;
 pub use stage::input_layer::{InputLayer, ObservedReads};
 pub use stage::prepared::PreparedAction;

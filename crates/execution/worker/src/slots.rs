@@ -27,6 +27,7 @@ use tokio::{
 
 use self::{
     auto::AutoSlots,
+    call_drain::{LastJobs, Request},
     connection::{Connection, ConnectionEvent},
     probing::Probing,
     task_table::{Effect, TaskId, TaskTable},
@@ -34,7 +35,7 @@ use self::{
 };
 pub use self::{
     auto::MAX_SLOTS_PER_CORE,
-    call_drain::{CallDrain, MAX_CALL_WAIT},
+    call_drain::{Awaited, CallDrain, MAX_CALL_WAIT},
     connection::Attach,
 };
 use crate::{Executor, TaskReporter, executor::TaskUpdate};
@@ -129,6 +130,7 @@ impl Slots {
             executor: self.executor,
             drain: self.drain,
             call_drain: self.call_drain,
+            last_jobs: None,
             unfit: self.unfit,
             handles: HashMap::new(),
             warming: Warming::default(),
@@ -173,6 +175,8 @@ struct WorkerLoop {
     executor: Arc<dyn Executor>,
     drain: Duration,
     call_drain: CallDrain,
+    /// `None` until `call_drain` asks for a stop.
+    last_jobs: Option<LastJobs>,
     unfit: watch::Receiver<Option<Unfitness>>,
     handles: HashMap<TaskId, TaskHandle>,
     warming: Warming,
@@ -203,7 +207,10 @@ impl WorkerLoop {
         loop {
             tokio::select! {
                 biased;
-                Ok(()) = call_drain_requests.changed() => self.table.refuse_calls(),
+                Ok(()) = call_drain_requests.changed() => {
+                    let request = *call_drain_requests.borrow_and_update();
+                    self.on_call_drain_request(request);
+                }
                 () = stop.requested(), if matches!(shutdown, ShutdownPhase::Serving) => {
                     self.table.drain();
                     shutdown = ShutdownPhase::Draining(Instant::now() + self.drain);
@@ -224,8 +231,13 @@ impl WorkerLoop {
                 },
             }
             self.apply_effects();
-            let calls_left = self.table.calls_left();
-            self.call_drain.set_left(calls_left.map(|it| it + self.executor.unfinished_saves()));
+            if let Some(last_jobs) = &self.last_jobs {
+                self.call_drain.set_awaited(Awaited {
+                    calls: self.table.jobs_of_calls().count(),
+                    saves: self.executor.unfinished_saves(),
+                    jobs: last_jobs.awaited,
+                });
+            }
             if self.handles.is_empty() && !self.table.is_draining() {
                 self.warming.start_next(&self.executor, &self.tasks);
             }
@@ -234,6 +246,33 @@ impl WorkerLoop {
             }
         }
         self.connection.close().await;
+    }
+
+    fn on_call_drain_request(&mut self, request: Request) {
+        let now = Instant::now();
+        let last_jobs = self.last_jobs.get_or_insert_with(|| LastJobs::new(now));
+        if request == Request::RefuseCalls {
+            last_jobs.give_up(now);
+        }
+        self.report_runners();
+    }
+
+    /// Marks the runners that a stopping worker waits for, and refuses all calls once it waits for
+    /// no job.
+    fn review_last_jobs(&mut self, runners: &mut [RunnerState]) {
+        let Some(last_jobs) = &mut self.last_jobs else { return };
+        let now = Instant::now();
+        // No step reaches a worker that takes no tasks.
+        if self.table.is_draining() {
+            last_jobs.give_up(now);
+        }
+        let of_runners = runners.iter().map(|runner| runner.job_key);
+        last_jobs.note(now, of_runners.chain(self.table.jobs_of_calls()));
+        last_jobs.mark(runners);
+        if last_jobs.awaited == 0 {
+            last_jobs.give_up(now);
+            self.table.refuse_calls();
+        }
     }
 
     fn on_connection_event(&mut self, event: ConnectionEvent) {
@@ -275,7 +314,8 @@ impl WorkerLoop {
     }
 
     fn report_runners(&mut self) {
-        let runners = self.executor.runners();
+        let mut runners = self.executor.runners();
+        self.review_last_jobs(&mut runners);
         let busy = runners.iter().filter(|runner| runner.is_busy);
         self.table.set_call_memory(busy.map(|runner| runner.memory_bytes).sum());
         if runners != self.reported_runners {

@@ -1,10 +1,10 @@
 //! The calls of the subcommand `run`: CI jobs that make them, their runners, and rolling restarts.
 //!
 //! Whatever the faults, the command of a step starts at most once, and its call ends. Graceful
-//! stops alone fail no call.
+//! stops alone fail no call, and take no runner from its job.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     sync::{Arc, Mutex, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -43,9 +43,12 @@ const CLOSE_GRACE: Duration = Duration::from_millis(1500);
 /// How long a client asks for a call that a node does not know. The node may have just started.
 const UNKNOWN_GRACE: Duration = Duration::from_secs(15);
 
-/// The runners of one worker: one for each job that has had a call there.
+/// How long a job holds its runner after a step. It is short, so that a seed has several restarts.
+const HOLD: Duration = Duration::from_secs(20);
+
+/// The runners of one worker: one for each job that has had a call there, with the end of its hold.
 #[derive(Debug, Default)]
-pub(crate) struct Runners(Mutex<BTreeSet<u64>>);
+pub(crate) struct Runners(Mutex<BTreeMap<u64, Instant>>);
 
 /// How a call has ended for its client.
 enum CallEnd {
@@ -56,14 +59,30 @@ enum CallEnd {
 }
 
 impl Runners {
-    pub(crate) fn add(&self, grant: &CallGrant) {
-        lock(&self.0).insert(grant.job_key);
+    /// Gives a step its job's runner, or a new one.
+    pub(crate) fn take(&self, world: &World, grant: &CallGrant, step: &Job) {
+        let held_until = Instant::now() + step.runs_for + HOLD;
+        let is_new = lock(&self.0).insert(grant.job_key, held_until).is_none();
+        let is_first_step = step.number == first_step_of(grant.job_key);
+        if is_new && !is_first_step && world.seed() & MAINTENANCE != 0 {
+            let number = step.number;
+            world.report_violation(format!("a graceful stop has taken the runner of job {number}"));
+        }
     }
 
     pub(crate) fn states(&self) -> Vec<RunnerState> {
-        let state = |&job_key| RunnerState { job_key, is_held: true, ..RunnerState::default() };
+        let state = |(&job_key, &held_until)| RunnerState {
+            job_key,
+            is_held: Instant::now() < held_until,
+            is_of_ci: true,
+            ..RunnerState::default()
+        };
         lock(&self.0).iter().map(state).collect()
     }
+}
+
+const fn first_step_of(job_key: u64) -> u64 {
+    FIRST_STEP + 10 * job_key
 }
 
 /// Starts CI jobs of a few steps each, at random times `within` the span.
@@ -71,7 +90,7 @@ pub(crate) fn start_jobs(world: &World, clients: &Arc<Clients>, within: Duration
     for job_key in 1..=2 + world.below(8) as u64 {
         let begins = world.millis(0, within.as_millis() as u64);
         let step = |step| Job {
-            number: FIRST_STEP + 10 * job_key + step,
+            number: first_step_of(job_key) + step,
             inputs: 1,
             outputs: 1,
             runs_for: world.millis(100, if world.one_in(4) { 40_000 } else { 4000 }),
@@ -181,7 +200,7 @@ impl Node {
     /// of its clients, so all are like those that start during that wait.
     async fn stop(&self, cluster: &Cluster, host: Host) {
         let world = &cluster.world;
-        note!(world, "node {host} waits for its calls");
+        note!(world, "node {host} waits for its calls and jobs");
         let _ = time::timeout(MAX_CALL_WAIT, self.call_drain.finish()).await;
         note!(world, "node {host} drains");
         self.stop_calls(TurnAway::Orphaned).await;

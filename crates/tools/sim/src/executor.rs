@@ -48,8 +48,10 @@ impl SimulatedExecutor {
             self.cluster.read(&self.storage, digest).await?;
         }
         report.staged(staged);
+        if let Some(grant) = task.submission.kind.grant() {
+            self.runners.take(world, grant, &job);
+        }
         report.wait_for_slot().await;
-        task.submission.kind.grant().inspect(|grant| self.runners.add(grant));
         let running = judge.began(task, self.host, job.number);
         report.progress(Progress::Running);
         if world.now() < executor_faults.hangs_until && world.one_in(executor_faults.hangs) {

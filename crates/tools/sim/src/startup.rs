@@ -8,7 +8,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::work::{ClusterDispatch, WorkSettings};
 use bbb_scheduler::{Dispatch, Scheduler, core::Limits, is_external};
 use bbb_sync::lock;
-use bbb_worker::{Attach, CallDrain, Slots};
+use bbb_worker::{Attach, CallDrain, MAX_CALL_WAIT, Slots};
 use tokio::sync::watch;
 
 use crate::{
@@ -68,7 +68,8 @@ impl Node {
         } else {
             Arc::new(Arc::clone(&dispatch))
         };
-        let (worker, call_drain) = (TaskGroup::new("worker"), CallDrain::default());
+        let worker = TaskGroup::new("worker");
+        let call_drain = CallDrain::new(MAX_CALL_WAIT);
         Slots::through(machine.offer.clone(), attach, Arc::new(executor))
             .stepping_aside_while(vitals.unfit.subscribe())
             .with_drain_timeout(DRAIN_TIMEOUT)

@@ -35,7 +35,7 @@ spec:
   {{- end }}
   # Service links would define variables such as BBB_PORT if a service were named bbb.
   enableServiceLinks: false
-  # The preStop pause, up to an hour for running calls of `run`, BBB_DRAIN_TIMEOUT, and 15 s to copy pending writes and close.
+  # The preStop pause, up to an hour for the jobs of `run`, BBB_DRAIN_TIMEOUT, and 15 s to copy pending writes and close.
   terminationGracePeriodSeconds: {{ add .group.drainSeconds 3620 }}
   {{- with $values.image.pullSecrets }}
   imagePullSecrets:

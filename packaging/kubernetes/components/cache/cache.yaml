@@ -25,7 +25,7 @@ spec:
       serviceAccountName: buildbuildbuild
       # Service links would define variables such as BBB_PORT if a service were named bbb.
       enableServiceLinks: false
-      # The preStop pause, up to an hour for running calls of `run`, BBB_DRAIN_TIMEOUT, and 15 s to copy pending writes and close.
+      # The preStop pause, up to an hour for the jobs of `run`, BBB_DRAIN_TIMEOUT, and 15 s to copy pending writes and close.
       terminationGracePeriodSeconds: 3665
       securityContext:
         runAsNonRoot: true

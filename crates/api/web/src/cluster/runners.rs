@@ -28,6 +28,8 @@ pub struct RunnerSummary {
     pub busy: bool,
     /// Whether it waits for the next call of its job, and passes to no other.
     pub held: bool,
+    /// Whether its worker is stopping, and waits for its call or for its job's next step.
+    pub delays_stop: bool,
     /// The memory of its processes.
     pub memory_bytes: u64,
     /// The size of its folder after a call; 0 until that is measured.
@@ -50,6 +52,7 @@ impl RunnerSummary {
                 image: runner.image,
                 busy: runner.is_busy,
                 held: runner.is_held,
+                delays_stop: runner.delays_stop,
                 memory_bytes: runner.memory_bytes,
                 disk_bytes: runner.disk_bytes,
                 called_ms: runner.called_ms,
@@ -65,7 +68,9 @@ impl RunnerSummary {
     /// Whether it is busy, held or idle, in words.
     pub fn state(&self) -> &'static str {
         match self {
+            Self { busy: true, delays_stop: true, .. } => "Busy, delays its worker's stop",
             Self { busy: true, .. } => "Busy",
+            Self { delays_stop: true, .. } => "Held, delays its worker's stop",
             Self { held: true, .. } => "Held for its job",
             _ => "Idle",
         }

@@ -146,8 +146,9 @@ impl Core {
         })
     }
 
-    /// Prefers a worker with an idle runner that the call can take over, and then the least busy
-    /// one. A reserved place comes last.
+    /// Prefers a regular worker, because a job fails when its worker is taken away. Then prefers one
+    /// with an idle runner that the call can take over, and then the least busy one. A reserved
+    /// place comes last.
     fn worker_for_call(&self, seq: OperationSeq) -> Option<WorkerId> {
         let grant = self.grant_of(seq).or_bug()?;
         let rank = |(id, worker): &(WorkerId, &Worker)| {
@@ -155,14 +156,17 @@ impl Core {
             let busy = worker.calls.len() as u64 * FULL_LOAD / u64::from(worker.offer.max_calls());
             let held = worker.runners.iter().filter(|it| it.is_held && !it.is_busy).count();
             let needs_reserve = !worker.takes_call(/* may_use_reserve */ false);
-            (needs_reserve, is_cold, busy, held, worker.load(*id))
+            (needs_reserve, worker.offer.is_preemptible, is_cold, busy, held, worker.load(*id))
         };
         self.workers_with_place(seq).min_by_key(rank).map(|(id, _)| id)
     }
 
+    /// The workers that can take the call now, although they have no runner of its job.
     fn workers_with_place(&self, seq: OperationSeq) -> impl Iterator<Item = (WorkerId, &Worker)> {
         let may_use_reserve = self.may_use_reserve(seq);
-        self.workers_for(seq).filter(move |(_, worker)| worker.takes_call(may_use_reserve))
+        self.workers_for(seq).filter(move |(_, worker)| {
+            !worker.is_finishing_jobs && worker.takes_call(may_use_reserve)
+        })
     }
 
     /// The workers that serve the operation's queue.

@@ -5,6 +5,11 @@
 //!
 //! A call is also parked for a few seconds if the worker with its runner may be about to attach:
 //! after that worker's connection broke, and after a failover.
+//!
+//! A stopping worker first *finishes its jobs*: it gets the next steps of the CI jobs that have
+//! runners there, and no other call. It announces that by [`RunnerState::delays_stop`], which a
+//! scheduler of 0.7.0 ignores, and it still runs any call that it gets. So no lease has to be taken
+//! back until the worker refuses all calls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -115,6 +120,7 @@ impl Core {
             self.jobs.expected.remove(&job);
             found.extend(self.jobs.calls(None, (job, job)).map(|(_, seq)| seq));
         }
+        worker.is_finishing_jobs |= runners.iter().any(|runner| runner.delays_stop);
         worker.runners = runners;
         self.requeue_waiting(now, found);
         self.review_waiting_calls(now, Some(id));
@@ -190,8 +196,10 @@ impl Core {
 }
 
 impl Worker {
+    /// The runners of the job that its next call may get.
     fn runners_of(&self, job: u64) -> impl Iterator<Item = &RunnerState> {
-        self.runners.iter().filter(move |runner| runner.job_key == job)
+        let of_job = self.runners.iter().filter(move |runner| runner.job_key == job);
+        of_job.filter(|runner| runner.is_of_ci || !self.is_finishing_jobs)
     }
 
     /// How many runners of the job are left for further calls.

@@ -34,6 +34,8 @@ pub(super) struct Worker {
     pub(super) awaiting_image: BTreeMap<Lease, QueueId>,
     /// The grants of calls, which neither have a slot nor wait for one; see `calls.rs`.
     pub(super) calls: BTreeMap<Lease, CallKeys>,
+    /// Whether it takes no calls but the next steps of its CI jobs; see `jobs.rs`.
+    pub(super) is_finishing_jobs: bool,
     /// Whether it takes no further calls, because it is about to stop.
     pub(super) refuses_calls: bool,
     /// The tasks that it had when it attached have no later lease than this.

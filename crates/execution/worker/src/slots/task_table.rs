@@ -243,10 +243,11 @@ impl TaskTable {
         });
     }
 
-    /// How many calls of jobs the worker has; `None` while it takes further ones.
-    pub(super) fn calls_left(&self) -> Option<usize> {
-        let calls = self.entries.values().filter(|entry| entry.task.submission.is_call_of_job());
-        self.refuses_calls.then(|| calls.count())
+    /// The key of the job of each call that a client waits for.
+    pub(super) fn jobs_of_calls(&self) -> impl Iterator<Item = u64> {
+        let submissions = self.entries.values().map(|entry| &entry.task.submission);
+        let calls = submissions.filter(|submission| submission.is_call_of_job());
+        calls.filter_map(|call| Some(call.kind.grant()?.job_key))
     }
 
     /// Takes no further tasks, and returns those whose commands have not begun.

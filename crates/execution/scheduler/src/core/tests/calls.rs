@@ -186,7 +186,12 @@ fn a_job_that_has_begun_goes_before_older_calls_of_new_jobs() {
 
 #[test]
 fn a_step_goes_elsewhere_once_its_runner_is_out_of_reach() {
-    let losses: [fn(&mut World, WorkerId); 4] = [
+    let losses: [fn(&mut World, WorkerId); 5] = [
+        // The worker stops after another job, and this one is a developer's.
+        |world, worker| {
+            let awaited = RunnerState { is_of_ci: true, delays_stop: true, ..held_by(2) };
+            world.report_runners(worker, [held_by(1), awaited]);
+        },
         |world, worker| world.report_runners(worker, []),
         |world, worker| world.on_report(worker, FromWorker::RefusesCalls(Lease(u64::MAX))),
         |world, worker| world.on_report(worker, FromWorker::Draining),
@@ -282,6 +287,30 @@ fn a_worker_that_refuses_calls_takes_actions_and_its_calls_stay_queued() {
     world.wait_alive(Duration::from_secs(100));
     let next = join_with_runners(&mut world, 1);
     assert_eq!(world.worker_of(id), Some(next));
+}
+
+#[test]
+fn a_stopping_worker_gets_only_the_steps_of_its_ci_jobs() {
+    let (mut world, [stopping]) = cluster();
+    let of_ci = RunnerState { is_of_ci: true, delays_stop: true, ..held_by(1) };
+    let of_developer = held_by(2);
+    world.report_runners(stopping, [of_ci, of_developer]);
+    let others = [2, 3].map(|job| world.submit(step_of(job, 7)).unwrap());
+    assert_eq!(world.granted, []);
+    assert_eq!(world.place(step_of(1, 7)), Some(stopping));
+    world.done(stopping, world.first_lease_at(stopping), decided());
+    let next = join_with_runners(&mut world, 4);
+    assert_eq!(others.map(|id| world.worker_of(id)), [Some(next); 2]);
+    assert_eq!(world.place(step_of(1, 7)), Some(stopping));
+}
+
+#[test]
+fn a_new_job_goes_to_a_preemptible_worker_only_if_no_regular_one_has_a_place() {
+    let (mut world, [regular]) = cluster();
+    let spot = world.join_as(WorkerOffer { is_preemptible: true, ..offer(&world, 8) });
+    world.report_runners(spot, [held_by(1), RunnerState { is_held: false, ..held_by(9) }]);
+    let placed = [1, 2, 3, 4].map(|job| world.place(step_of(job, 7)).unwrap());
+    assert_eq!(placed, [spot, regular, regular, spot]);
 }
 
 #[test]

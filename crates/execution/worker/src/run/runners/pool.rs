@@ -251,6 +251,7 @@ impl<R> Entry<R> {
             key: grant.runner_key,
             job_key: grant.job_key,
             job_calls: 1,
+            is_of_ci: options.keeps_edits,
             is_busy: true,
             called_ms: now_ms(),
             ..wanted.state.clone()

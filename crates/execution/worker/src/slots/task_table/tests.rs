@@ -398,18 +398,17 @@ fn a_worker_that_refuses_calls_keeps_those_that_run_and_still_takes_actions() {
     let mut script = Script::new(1, 0);
     let [running, staging] = [1, 2].map(|number| script.run(number, call(number.into())));
     script.ready(running);
-    assert_eq!(script.table.calls_left(), None);
     script.table.refuse_calls();
     let refusal = |lease| Effect::Report(FromWorker::RefusesCalls(Lease(lease)));
     assert_eq!(script.table.take_effects(), [refusal(2), Effect::Stop(staging)]);
     assert_eq!(script.end(staging, failed()), returned(2));
     assert_eq!(script.order(ToWorker::Run(Lease(3), Box::new(call(3)))), returned(3));
     script.run(4, task(4));
-    assert_eq!(script.table.calls_left(), Some(1));
+    assert_eq!(script.table.jobs_of_calls().count(), 1);
     // The next scheduler learns it too.
     script.lost();
     script.table.attached();
     assert_eq!(script.table.take_effects(), [refusal(0)]);
     script.end(running, decided());
-    assert_eq!(script.table.calls_left(), Some(0));
+    assert_eq!(script.table.jobs_of_calls().count(), 0);
 }
