@@ -92,12 +92,12 @@ def test_a_call_masks_its_secret_variables(site: Site, work: Path) -> None:
     subprocess.run(["git", "init", "-q", folder], check=True)
     words = ["run", f"--env=MY_PASSWORD={MARK}-4", "--", "sh", "-c", "echo called with $MY_PASSWORD; exit 3"]
     done = subprocess.run([BINARY, *words], env=variables, cwd=folder, capture_output=True, text=True)
-    assert (done.returncode, done.stdout) == (3, f"called with {MARK}-4\n"), done
+    assert (done.returncode, done.stdout) == (3, "called with ***\n"), done
     call = re.findall(r"/i/[\w-]+", done.stderr)[0]
     wait_for("the call has ended", lambda: "exit code is 3" in site.ask(call, site.nodes[0].headers, node=site.nodes[1]).text, 60)
     pages = crawl(site, site.nodes[0].headers, [call, f"{call}.md", f"{call}.json"], call)
     assert not with_text(pages, MARK)
-    masked = with_text(pages, "called with <redacted>")
+    masked = with_text(pages, "called with ***")
     assert {call, f"{call}.md"} <= set(masked) and any("/raw" in path for path in masked)
 
 

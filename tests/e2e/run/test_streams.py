@@ -37,7 +37,7 @@ async def test_too_much_input_fails_the_call(checkout: Checkout) -> None:
 
 
 async def test_ci_is_passed_on(checkout: Checkout) -> None:
-    assert (await checkout.here("$RUN sh -c 'echo \"<$CI>\"'; CI=true $RUN printenv CI")).stdout == "<>\ntrue\n"
+    assert (await checkout.here("$RUN sh -c 'echo \"<$CI>\"'; CI=true BBB_JOB=1 $RUN printenv CI")).stdout == "<>\ntrue\n"
 
 
 async def test_a_closed_stdout_and_a_timeout_end_the_command(checkout: Checkout) -> None:

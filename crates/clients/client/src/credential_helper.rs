@@ -41,7 +41,8 @@ pub(crate) async fn run() -> anyhow::Result<String> {
         }
         None => json!({}),
     };
-    let ttl = if ci_job::id().is_some() { ci_job::HELPER_RESPONSE_TTL } else { TOKEN_CACHE_TTL };
+    let ttl =
+        if ci_job::login_id().is_some() { ci_job::HELPER_RESPONSE_TTL } else { TOKEN_CACHE_TTL };
     let expires =
         DateTime::<Utc>::from(SystemTime::now() + ttl).to_rfc3339_opts(SecondsFormat::Secs, true);
     Ok(format!("{}\n", json!({ "headers": headers, "expires": expires })))

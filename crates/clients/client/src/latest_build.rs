@@ -7,6 +7,9 @@
 //! workspace status script tells it. One that names none counts if it ran in this workspace while
 //! the branch was checked out. A build that fails early names little, and counts unless that little
 //! contradicts. Otherwise the build before it would be shown, which may have passed.
+//!
+//! Only the builds of the commit at `HEAD` count, apart from the own calls of a CI job, which may
+//! have committed their result.
 
 use std::{
     collections::HashSet,
@@ -39,11 +42,17 @@ const LISTING_DELAY: Duration = Duration::from_secs(3);
 const OTHER_COMMANDS: [&str; 7] = ["aquery", "clean", "cquery", "fetch", "info", "mod", "query"];
 /// What Bazel calls a machine whose own name does not resolve.
 const UNKNOWN_HOST: &str = "unknown";
+/// Git abbreviates no hash to fewer digits.
+const MIN_HASH_DIGITS: usize = 4;
 
 /// What the builds of a checkout have in common.
 struct Checkout {
     /// `branch` with its name, or for a detached HEAD `commit` with its hash.
     revision: (&'static str, String),
+    /// That of `HEAD`; empty before the first commit.
+    commit: String,
+    /// The commit that a job of GitHub names in its builds, whichever one it has checked out.
+    github_commit: String,
     /// The repositories of its remotes.
     repositories: Vec<String>,
     host: String,
@@ -51,8 +60,11 @@ struct Checkout {
     workspace_folder: String,
     /// When HEAD was at `revision`, in Unix milliseconds.
     periods: Vec<Range<i64>>,
+    /// When HEAD was at `commit`.
+    commit_periods: Vec<Range<i64>>,
     /// The group of this job's calls.
     job: String,
+    is_ci: bool,
     /// The latest of them from this checkout.
     call: Option<LocalCall>,
 }
@@ -106,8 +118,9 @@ pub(crate) async fn find(connection: &Connection) -> anyhow::Result<FoundBuild> 
     let (kind, revision) = &checkout.revision;
     let latest = builds.last().with_context(|| {
         format!(
-            "the cluster lists no build of the {kind} {revision} of this repository; name a build, \
-             or check that --bes_backend names this cluster"
+            "the cluster lists no build of the {kind} {revision} of this repository as it is checked \
+             out here; if Bazel has failed before it sent events, its own output says why. Otherwise \
+             name a build, or check that --bes_backend names this cluster"
         )
     })?;
     let own = builds.iter().rfind(|it| it.is_of(identity)).filter(|own| own.id != latest.id);
@@ -170,11 +183,11 @@ impl fmt::Display for ListedBuild {
 
 impl Checkout {
     fn here() -> anyhow::Result<Self> {
-        let head = git(&["rev-parse", "--git-path", "HEAD"])?;
-        let switched = Path::new(&head).metadata()?.modified()?.duration_since(UNIX_EPOCH)?;
+        let switched_ms = modified_ms("HEAD")?;
+        let commit = git(&["rev-parse", "--verify", "HEAD"]).unwrap_or_default();
         let revision = match git(&["symbolic-ref", "--quiet", "HEAD"]) {
             Ok(branch) => ("branch", spelling::branch(&branch).to_owned()),
-            Err(_) => ("commit", git(&["rev-parse", "HEAD"])?),
+            Err(_) => ("commit", commit.clone()),
         };
         let remotes = git(&["remote", "--verbose"])?;
         // A build may name an address as it is written, or as git's `insteadOf` rewrites it.
@@ -188,15 +201,28 @@ impl Checkout {
         let here = std::env::current_dir()?;
         let workspace = root_around(&here).and_then(Path::file_name).unwrap_or_default();
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let reflog = git(&["reflog", "--date=unix", "--format=%gd %gs"]).unwrap_or_default();
-        let mut periods = earlier_periods(&reflog, &revision.1);
-        periods.push(switched.as_millis().try_into()?..i64::MAX);
+        let reflog = git(&["reflog", "--date=unix", "--format=%gd %H %gs"]).unwrap_or_default();
+        let mut moves = moves_of_head(&reflog);
+        // The reflog has whole seconds, and a short build may start in the second of a commit.
+        if let Some(last) = moves.last_mut()
+            && let Ok(exact_ms) = modified_ms("logs/HEAD")
+            && exact_ms / 1000 == last.time_ms / 1000
+        {
+            last.time_ms = exact_ms;
+        }
+        let mut periods = earlier_periods(&moves, &revision.1);
+        periods.push(switched_ms..i64::MAX);
         let git_folder = git(&["rev-parse", "--absolute-git-dir"])?;
         let job = Job::here(git_folder.as_ref());
+        let call = LocalCall::latest(git_folder.as_ref(), &job);
         Ok(Self {
             job: job_name(&job),
-            call: LocalCall::latest(git_folder.as_ref(), &job),
+            is_ci: job.is_ci,
+            call: call.filter(|call| job.is_ci || call.commit == commit),
             revision,
+            commit_periods: periods_at_commit(&moves, &commit),
+            commit,
+            github_commit: std::env::var("GITHUB_SHA").unwrap_or_default(),
             repositories,
             host: short_name(&host).to_owned(),
             user: std::env::var("USER").unwrap_or_default(),
@@ -232,6 +258,7 @@ impl Checkout {
         let listed = listed.into_iter().filter(|it| it.is_call() || !ids.contains(&it.build_id));
         let (mut calls, mut others): (Vec<_>, Vec<_>) =
             listed.partition(|build| self.is_own_call(build, identity));
+        calls.retain(|call| self.is_ci || self.is_commit_of(call));
         others.retain(|build| self.has(build) && (build.names_origin() || build.is_of(identity)));
         if let Some(call) =
             local.filter(|_| !calls.iter().any(|it| self.local_record(it).is_some()))
@@ -276,6 +303,22 @@ impl Checkout {
         is_this_host && build.workspace_folder == self.workspace_folder
     }
 
+    /// A build that names no commit counts if it has started while this one was checked out.
+    fn is_commit_of(&self, build: &ListedBuild) -> bool {
+        // A workspace status script may shorten the hash, and add a suffix such as `-dirty`.
+        let hash =
+            build.commit.split(|it: char| !it.is_ascii_hexdigit()).next().unwrap_or_default();
+        if hash.len() >= MIN_HASH_DIGITS {
+            if self.commit.starts_with(hash) {
+                return true;
+            }
+            if hash != self.github_commit {
+                return false;
+            }
+        }
+        self.commit_periods.iter().any(|period| period.contains(&build.started_ms))
+    }
+
     fn has(&self, build: &ListedBuild) -> bool {
         let was_checked_out = self.periods.iter().any(|it| it.contains(&build.started_ms));
         let is_of_checkout = if build.names_revision() {
@@ -292,25 +335,59 @@ impl Checkout {
         };
         let is_same = |repository: &String| repository.eq_ignore_ascii_case(&build.repo);
         is_of_checkout
+            && self.is_commit_of(build)
             && (build.repo.is_empty() || self.repositories.iter().any(is_same))
             && (build.is_call() || !OTHER_COMMANDS.contains(&&*build.command))
     }
 }
 
-/// The times at which HEAD was at `revision` before it left, by the lines of `git reflog`.
-fn earlier_periods(reflog: &str, revision: &str) -> Vec<Range<i64>> {
-    let (mut periods, mut since_ms) = (Vec::new(), None);
-    for line in reflog.lines().rev() {
-        let Some((time, event)) = line.split_once("} ") else { continue };
-        let Ok(seconds) = time.trim_start_matches("HEAD@{").parse::<u32>() else { continue };
-        let ms = i64::from(seconds) * 1000;
-        let since_ms = since_ms.get_or_insert(ms);
+/// A line of `git reflog`.
+struct Move<'a> {
+    time_ms: i64,
+    /// Where HEAD was afterwards.
+    commit: &'a str,
+    event: &'a str,
+}
+
+/// The earliest comes first.
+fn moves_of_head(reflog: &str) -> Vec<Move<'_>> {
+    let moves = reflog.lines().rev().filter_map(|line| {
+        let (time, rest) = line.split_once("} ")?;
+        let seconds: u32 = time.trim_start_matches("HEAD@{").parse().ok()?;
+        let (commit, event) = rest.split_once(' ').unwrap_or((rest, ""));
+        Some(Move { time_ms: i64::from(seconds) * 1000, commit, event })
+    });
+    moves.collect()
+}
+
+/// The times at which HEAD was at `revision` before it left.
+fn earlier_periods(moves: &[Move<'_>], revision: &str) -> Vec<Range<i64>> {
+    let mut periods = Vec::new();
+    let mut since_ms = moves.first().map_or(0, |first| first.time_ms);
+    for Move { time_ms, event, .. } in moves {
         if let Some(names) = event.strip_prefix("checkout: moving from ") {
-            periods.extend((names.split(' ').next() == Some(revision)).then_some(*since_ms..ms));
-            *since_ms = ms;
+            if names.split(' ').next() == Some(revision) {
+                periods.push(since_ms..*time_ms);
+            }
+            since_ms = *time_ms;
         }
     }
     periods
+}
+
+/// The times at which HEAD was at `commit`. Without a reflog, that is all the time.
+fn periods_at_commit(moves: &[Move<'_>], commit: &str) -> Vec<Range<i64>> {
+    let earlier = moves.array_windows().filter(|[arrival, _]| arrival.commit == commit);
+    let earlier = earlier.map(|[arrival, departure]| arrival.time_ms..departure.time_ms);
+    let current = moves.last().map_or(0, |last| last.time_ms)..i64::MAX;
+    earlier.chain([current]).collect()
+}
+
+/// When this file of the git folder was written, in Unix milliseconds.
+fn modified_ms(name: &str) -> anyhow::Result<i64> {
+    let path = git(&["rev-parse", "--git-path", name])?;
+    let time = Path::new(&path).metadata()?.modified()?.duration_since(UNIX_EPOCH)?;
+    Ok(time.as_millis().try_into()?)
 }
 
 fn short_name(host: &str) -> &str {
@@ -330,7 +407,11 @@ mod tests {
     fn checkout() -> Checkout {
         Checkout {
             job: "job-1".into(),
+            is_ci: false,
             call: None,
+            commit: "abcdef0123".into(),
+            github_commit: "9999999999".into(),
+            commit_periods: vec![0..500, 600..i64::MAX],
             revision: ("branch", "fix".into()),
             repositories: vec!["https://git.example/app".into()],
             host: "desk".into(),
@@ -381,6 +462,11 @@ mod tests {
             (r#""branch": "fix", "repo": "https://git.example/app""#, true),
             (r#""branch": "fix", "repo": "https://git.example/other""#, false),
             (r#""branch": "fix", "command": "query""#, false),
+            (r#""branch": "fix", "commit": "abcdef0-dirty", "started_ms": 550"#, true),
+            (r#""branch": "fix", "commit": "0123456789""#, false),
+            (r#""branch": "fix", "commit": "9999999999""#, true),
+            (r#""branch": "fix", "commit": "9999999999", "started_ms": 550"#, false),
+            (&format!(r#"{local}, "started_ms": 550"#), false),
             (&format!(r#"{local}, "started_ms": 100"#), true),
             (&format!(r#"{local}, "started_ms": 99"#), false),
             (&format!(r#"{local}, "started_ms": 100, "branch": "main""#), false),
@@ -402,10 +488,12 @@ mod tests {
     }
 
     #[test]
-    fn the_reflog_tells_when_a_branch_was_checked_out() {
-        let reflog = "HEAD@{9} checkout: moving from fix to main\nHEAD@{7} commit: Edit\n\
-                      HEAD@{5} checkout: moving from main to fix\nHEAD@{2} clone: from x";
-        assert_eq!(earlier_periods(reflog, "fix").pop(), Some(5000..9000));
-        assert_eq!(earlier_periods(reflog, "main").pop(), Some(2000..5000));
+    fn the_reflog_tells_when_a_branch_or_a_commit_was_checked_out() {
+        let reflog = "HEAD@{9} a checkout: moving from fix to main\nHEAD@{7} b commit: Edit\n\
+                      HEAD@{5} a checkout: moving from main to fix\nHEAD@{2} a clone: from x";
+        let moves = moves_of_head(reflog);
+        assert_eq!(earlier_periods(&moves, "fix").pop(), Some(5000..9000));
+        assert_eq!(earlier_periods(&moves, "main").pop(), Some(2000..5000));
+        assert_eq!(periods_at_commit(&moves, "a"), [2000..5000, 5000..7000, 9000..i64::MAX]);
     }
 }

@@ -128,7 +128,7 @@ pub(crate) async fn log_out(LogoutArgs { server }: LogoutArgs) -> anyhow::Result
 /// In a CI job, waits until Bazel's server no longer uses what the credential helper has answered
 /// before `time`.
 async fn wait_for_helper_cache_expiry(time: Instant) {
-    if ci_job::id().is_some() {
+    if ci_job::login_id().is_some() {
         tokio::time::sleep_until((time + ci_job::HELPER_RESPONSE_TTL).into()).await;
     }
 }

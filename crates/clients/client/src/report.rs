@@ -27,7 +27,7 @@ const OTHER_JOB_NOTE: &str =
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Args {
     /// The invocation id of the build, or its URL in the web UI [default: this job's latest call of
-    /// run, or else the latest build of this checkout's branch]
+    /// run, or else the latest build of this checkout's branch and commit]
     build: Option<String>,
     /// How long to wait for the build's last events and records. After that, what has arrived is
     /// printed

@@ -4,13 +4,15 @@
 //! in `checkout`. `listing` asks `git` for those, and `scan` hashes them. `repository` and
 //! `history` make the runner's git folders, `bazel` writes the `.bazelrc`, and `tree` uploads it
 //! all. `call` follows the command, `stdin` feeds it, and `outputs` fetches what it has made. `job`
-//! and `record` name the call. Small files travel in `bundles`, and `apply` brings changes back.
+//! and `record` name the call, and `environment` keeps its secrets out of the action. Small files
+//! travel in `bundles`, and `apply` brings changes back.
 
 mod apply;
 mod bazel;
 mod bundles;
 mod call;
 mod digests;
+mod environment;
 mod git;
 mod history;
 pub(crate) mod job;
@@ -34,19 +36,16 @@ use std::{
 };
 
 use anyhow::Context as _;
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bbb_action_diff::Printable;
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_platform::{
-    is_secret_name,
-    names::{IMAGE, IMAGE_SCHEME, SECRET_NAMES, SECRET_VALUES_BASE64},
+    names::{IMAGE, IMAGE_SCHEME, SECRET_NAMES},
     run::{
         CHECKOUT_HEADER, CLUSTER_PORT, FRESH, HOME, JOB, KEEPS_EDITS, KEPT_PATHS, PREVIOUS_CALL,
         REPOSITORY, SAVE, STDIN_LOG, WARM,
     },
 };
 use bbb_reapi::{ToProto as _, proto::reapi, to_duration};
-use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 
 pub use self::listing::any_git_listing;
@@ -55,6 +54,7 @@ use self::{
     bazel::BazelSetup,
     call::{Call, Ended, Exited},
     digests::KnownDigests,
+    environment::Environment,
     git::Checkout,
     job::Job,
     listing::Listing,
@@ -64,7 +64,7 @@ use self::{
     stdin::{InputLog, PipedInput},
     tree::InputTree,
 };
-use crate::{ci_job, remote_cas::RemoteCas, server::ServerArgs, warn};
+use crate::{remote_cas::RemoteCas, server::ServerArgs, warn};
 
 /// The exit code after `--timeout`, as with `timeout`.
 const TIMED_OUT: i32 = 124;
@@ -91,7 +91,8 @@ pub struct Args {
     /// The runner's Arch, Pool or memory, like Arch=arm64 or memory=8GiB; repeatable
     #[arg(long, value_name = "NAME=VALUE", value_parser = platform::parse)]
     platform: Vec<(&'static str, String)>,
-    /// Set a variable; without a value, pass on your own
+    /// Set a variable; without a value, pass on your own. One with a name like NPM_TOKEN is sent
+    /// like --secret
     #[arg(long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// Pass on a variable of yours without storing it, and mask it in the output of this job
@@ -100,10 +101,12 @@ pub struct Args {
     /// Afterwards, fetch this file or folder to the same path here
     #[arg(long, value_name = "PATH", value_parser = parse_output)]
     output: Vec<String>,
-    /// Afterwards, make the command's changes in this checkout, apart from files that git ignores
+    /// Afterwards, bring this call's changes into this checkout, and in CI those of the whole job.
+    /// Files that git ignores stay in the runner
     #[arg(long)]
     apply: bool,
-    /// Take this file or folder over from an earlier job, as a cache; give it to a job's first call
+    /// Take this file or folder over from an earlier job, as a CI's cache step does. Every file of
+    /// the checkout then has a new time. Give it to a job's first call
     #[arg(long, value_name = "PATH", value_parser = parse_kept)]
     keep: Vec<String>,
     /// If the command passes, store the runner's caches, from which new runners then start
@@ -117,7 +120,7 @@ pub struct Args {
     /// --max_action_timeout]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// End this job's runner, and start in a new one without any cache
+    /// This step needs no earlier step of its job: start it in a new runner, without any cache
     #[arg(long)]
     fresh: bool,
     /// The instance name [default: that of .bazelrc]
@@ -147,21 +150,18 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     let input = PipedInput::start();
     let checkout = Checkout::here()?;
     let job = Job::here(&checkout.git_folder);
-    record.begin(&checkout.git_folder, &job);
-    let mut headers = args.secret_headers()?;
+    record.begin(&checkout.git_folder, checkout.commit.as_deref(), &job);
+    let _running = job.begin_step(args.fresh)?;
+    let environment = Environment::of(&args)?;
+    let mut headers = environment.secret_headers()?;
     let server = args.server.clone().or_inferred_for_files()?;
     // Other people write `.bazelrc` (ADR 97).
     anyhow::ensure!(
         headers.is_empty() || !server.is_inferred() || server.stored_credentials()?.is_some(),
-        "--secret is not sent to a server that only .bazelrc names; if it is for that server, add --server={}",
+        "a secret is not sent to a server that only .bazelrc names; if it is for that server, add --server={}",
         server.address()?
     );
     headers.insert(CHECKOUT_HEADER, job.checkout.parse()?);
-    if job.is_ci && ci_job::id().is_none() {
-        warn(
-            "no variable names this CI job, so all calls of this checkout count as one job; set BBB_JOB",
-        );
-    }
     let earlier_outputs = EarlierFiles::at(&args.output);
     let known = KnownDigests::read(&checkout.git_folder, checkout.format);
     let listing = Listing::of(&checkout)?;
@@ -177,14 +177,14 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     generated.extend(setup.empty_helpers());
     generated.extend(args.apply.then(|| sent.request()).transpose()?);
     let tree = InputTree::new(&checkout, &files, generated)?;
-    let command = args.encoded_command(&checkout)?;
+    let command = args.encoded_command(&checkout, &environment);
     let cas = RemoteCas { connection: server.connect().await?, instance };
     notices::name_files(&checkout, &listing);
     let mut input_log = match input {
         Some(input) => input.open_log(&cas).await?,
         None => None,
     };
-    let properties = args.properties(&checkout, &job, setup, input_log.as_ref());
+    let properties = args.properties(&checkout, &job, &environment, setup, input_log.as_ref());
     let action = args.encoded_action(properties, tree.root, &command);
     let on_start = || {
         job.remember(record.id());
@@ -221,22 +221,7 @@ impl Args {
         self.platform.iter().cloned().chain(self.image().map(|image| (IMAGE, image))).collect()
     }
 
-    /// The headers with the values of `--secret`.
-    fn secret_headers(&self) -> anyhow::Result<HeaderMap> {
-        let mut headers = HeaderMap::new();
-        for name in &self.secret {
-            // The text is not repeated, because it may hold the value.
-            anyhow::ensure!(is_secret_name(name), "--secret takes only the name of a variable");
-            let value = env::var(name).ok().filter(|value| !value.trim().is_empty());
-            let value = value.with_context(|| format!("--secret={name}: it is unset or empty"))?;
-            let encoded = STANDARD.encode(format!("{name}={value}"));
-            let header = HeaderValue::try_from(format!("{SECRET_VALUES_BASE64}={encoded}"))?;
-            headers.append("x-buildbuddy-platform", header);
-        }
-        Ok(headers)
-    }
-
-    fn encoded_command(&self, checkout: &Checkout) -> anyhow::Result<Vec<u8>> {
+    fn encoded_command(&self, checkout: &Checkout, environment: &Environment) -> Vec<u8> {
         let mut variables = BTreeMap::from([
             ("BBB_SERVER", format!("grpc://127.0.0.1:{CLUSTER_PORT}")),
             ("HOME", HOME.to_owned()),
@@ -244,15 +229,7 @@ impl Args {
         ]);
         // Many tools check more strictly if it is set.
         variables.extend(env::var("CI").ok().map(|value| ("CI", value)));
-        for variable in &self.env {
-            match variable.split_once('=') {
-                Some((name, value)) => variables.insert(name, value.to_owned()),
-                None => {
-                    let value = env::var(variable).with_context(|| format!("--env={variable}"))?;
-                    variables.insert(variable, value)
-                }
-            };
-        }
+        variables.extend(environment.stored.iter().map(|(name, value)| (&**name, value.clone())));
         let variable = |(name, value): (&str, String)| reapi::command::EnvironmentVariable {
             name: name.to_owned(),
             value,
@@ -270,13 +247,14 @@ impl Args {
             output_directory_format: reapi::command::OutputDirectoryFormat::DirectoryOnly.into(),
             ..Default::default()
         };
-        Ok(command.encode_to_vec())
+        command.encode_to_vec()
     }
 
     fn properties(
         &self,
         checkout: &Checkout,
         job: &Job,
+        environment: &Environment,
         setup: BazelSetup,
         input_log: Option<&InputLog>,
     ) -> BTreeMap<&'static str, String> {
@@ -285,12 +263,15 @@ impl Args {
         properties.insert(JOB, job.id.clone());
         properties.insert("default-timeout", TIMEOUT.to_owned());
         properties.extend(job.previous_call().map(|id| (PREVIOUS_CALL, id)));
-        properties.extend((job.is_ci || self.apply).then(|| (KEEPS_EDITS, "true".to_owned())));
+        properties.extend(job.is_ci.then(|| (KEEPS_EDITS, "true".to_owned())));
         properties.extend(input_log.map(|log| (STDIN_LOG, log.name.clone())));
         properties.extend(self.fresh.then(|| (FRESH, "true".to_owned())));
         properties.extend(self.save.then(|| (SAVE, "true".to_owned())));
         properties.extend(self.warm.clone().map(|command| (WARM, command)));
-        properties.extend((!self.secret.is_empty()).then(|| (SECRET_NAMES, self.secret.join(","))));
+        let secret_names = environment.secret_names();
+        if !secret_names.is_empty() {
+            properties.insert(SECRET_NAMES, secret_names.join(","));
+        }
         let own_home = env::var("HOME").unwrap_or_default();
         let in_runner = |path: &String| path_in_runner(path, checkout, own_home.as_ref());
         let kept = Vec::from_iter(self.keep.iter().map(in_runner));

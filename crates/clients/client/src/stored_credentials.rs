@@ -75,7 +75,7 @@ pub(crate) enum TokenSource {
 impl StoredCredentials {
     /// The credentials of this job, or else the user's.
     pub(crate) fn read(host: &str) -> anyhow::Result<Option<Self>> {
-        ci_job::id().map_or_else(|| Self::read_own(host), |job| Self::read_for_job(host, job))
+        ci_job::login_id().map_or_else(|| Self::read_own(host), |job| Self::read_for_job(host, job))
     }
 
     fn read_for_job(host: &str, job: String) -> anyhow::Result<Option<Self>> {
@@ -89,14 +89,14 @@ impl StoredCredentials {
 
     /// The credentials that [`StoredCredentials::write`] would replace.
     pub(crate) fn read_own(host: &str) -> anyhow::Result<Option<Self>> {
-        path(host, ci_job::id()).map_or(Ok(None), Self::at)
+        path(host, ci_job::login_id()).map_or(Ok(None), Self::at)
     }
 
     /// Like [`StoredCredentials::read`], for a process whose variables may be those of an earlier
     /// job: takes the job that has last logged in for the current folder.
     pub(crate) fn read_for_current_checkout(host: &str) -> anyhow::Result<Option<Self>> {
         let latest = || {
-            let own = path(host, Some(ci_job::id()?)).ok()?;
+            let own = path(host, Some(ci_job::login_id()?)).ok()?;
             let here = env::current_dir().ok()?;
             let job_files =
                 here.ancestors().filter_map(|folder| latest_job_file(host, folder).ok());
@@ -124,7 +124,7 @@ impl StoredCredentials {
         tls_port: Option<u16>,
         invited: Option<InvitedCluster>,
     ) -> anyhow::Result<Self> {
-        let job = ci_job::id();
+        let job = ci_job::login_id();
         let path = path(host, job.clone())?;
         let earlier = Self::read_own(host).ok().flatten().filter(|_| tls_port.is_some());
         let stored = Self {
@@ -187,7 +187,7 @@ impl StoredCredentials {
     pub(crate) async fn recent_token(&self) -> anyhow::Result<String> {
         // Only GitHub's tokens are cached, and only in a CI job: elsewhere, a new `login` would not
         // remove the stale token file.
-        if !matches!(self.source, TokenSource::Github { .. }) || ci_job::id().is_none() {
+        if !matches!(self.source, TokenSource::Github { .. }) || ci_job::login_id().is_none() {
             return self.source.token().await;
         }
         let path = self.token_path();

@@ -113,7 +113,7 @@ fn bazel_lines(
         sends_events,
         // Under the policy of `init`, only CI uploads.
         is_ci_job: uploads
-            || ci_job::id().is_some()
+            || ci_job::login_id().is_some()
             || variable("CI").is_some_and(|it| it != "false"),
         jobs: JOBS,
         connection,

@@ -1,16 +1,18 @@
 //! Names the *job* of a call, whose calls share a runner: the CI job, or else this checkout on this
-//! machine. Two small files in the git folder remember the checkout and the job's latest call.
+//! machine. Small files in the git folder remember the checkout and the job's latest call, and show
+//! whether a call is running.
 
 use std::{
-    fs,
+    fs::{self, File, TryLockError},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use bbb_digest::{Digest, Function};
 
 use super::state_file;
-use crate::{boot_id, ci_job};
+use crate::{age, boot_id, ci_job};
 
 /// Holds a random number, which tells apart two containers that look the same.
 const CHECKOUT_FILE: &str = "bbb-checkout";
@@ -18,10 +20,16 @@ const CHECKOUT_FILE: &str = "bbb-checkout";
 /// Holds a job's id, a space and the id of its latest call.
 const LATEST_CALL_FILE: &str = "bbb-latest-call";
 
+/// Has an empty file for each CI job, on which each of its running calls holds a shared lock.
+const LOCKS_FOLDER: &str = "bbb-running";
+
+/// No call runs for so long.
+const MAX_LOCK_AGE: Duration = Duration::from_hours(48);
+
 pub(crate) struct Job {
     /// A hash.
     pub(crate) id: String,
-    /// Whether it is a CI job, even one that no variable names.
+    /// Whether it is a CI job that its variables name.
     pub(crate) is_ci: bool,
     /// Names this checkout on this machine. Nobody can derive it from `id`.
     pub(super) checkout: String,
@@ -33,9 +41,48 @@ impl Job {
     pub(crate) fn here(git_folder: &Path) -> Self {
         let checkout = checkout_id(git_folder);
         let of_ci = ci_job::id();
-        let is_ci = of_ci.is_some() || ci_job::is_ci();
+        let is_ci = of_ci.is_some();
         let id = of_ci.unwrap_or_else(|| hash(checkout.as_bytes()));
         Self { id, is_ci, checkout, git_folder: git_folder.to_owned() }
+    }
+
+    /// Refuses a call in CI that could miss the files of an earlier step, or find those of another
+    /// job. The call counts as running until the returned file is closed.
+    pub(super) fn begin_step(&self, is_fresh: bool) -> anyhow::Result<Option<File>> {
+        if !self.is_ci {
+            anyhow::ensure!(
+                !ci_job::is_ci(),
+                "no variable tells this CI job from other jobs; set BBB_JOB to a value that only \
+                 this job has, and that all its steps share. Outside of CI, unset CI, and give the \
+                 command --env=CI=true"
+            );
+            return Ok(None);
+        }
+        // A read-only git folder, or one without locks, cannot show another call.
+        let Some(file) = self.lock_file() else { return Ok(None) };
+        if !is_fresh && matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            anyhow::bail!(
+                "another call of this job is running, and a job's steps share one runner; wait for \
+                 that call, or give --fresh if this step needs no earlier one"
+            );
+        }
+        // This replaces the exclusive lock, so others wait only for a moment.
+        Ok(file.lock_shared().is_ok().then_some(file))
+    }
+
+    fn lock_file(&self) -> Option<File> {
+        let folder = self.git_folder.join(LOCKS_FOLDER);
+        fs::create_dir_all(&folder).ok()?;
+        // Truncation renews the time. NFS grants a shared lock only on a file that is open to read.
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(true);
+        let file = options.open(folder.join(&self.id)).ok()?;
+        for path in fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()) {
+            if age(&path).is_some_and(|age| age > MAX_LOCK_AGE) {
+                let _absent = fs::remove_file(path);
+            }
+        }
+        Some(file)
     }
 
     /// The id of the job's latest call from this checkout whose command has started.

@@ -34,6 +34,8 @@ pub(crate) struct LocalCall {
     pub(crate) id: String,
     /// See [`job_name`].
     job: String,
+    /// That of `HEAD`; empty before the first commit.
+    pub(crate) commit: String,
     /// Its arguments are not kept, because they may have secrets.
     pub(crate) program: String,
     /// Whether the cluster has accepted the call, and so lists it.
@@ -74,9 +76,10 @@ impl CallRecord {
     }
 
     /// Makes this the job's latest call. It comes before all that may fail.
-    pub(super) fn begin(&self, git_folder: &Path, job: &Job) {
+    pub(super) fn begin(&self, git_folder: &Path, commit: Option<&str>, job: &Job) {
         let mut state = lock(&self.state);
         state.call.job = job_name(job);
+        state.call.commit = commit.unwrap_or_default().to_owned();
         state.file = Some(git_folder.join(FILE));
         state.save();
     }
@@ -129,10 +132,10 @@ impl CallRecord {
 /// would otherwise show the call before it, which may have passed.
 pub fn record_usage_error(exit_code: i32) {
     if env::args_os().nth(1).is_some_and(|word| word == "run")
-        && let Ok(Checkout { git_folder, .. }) = Checkout::here()
+        && let Ok(Checkout { git_folder, commit, .. }) = Checkout::here()
     {
         let record = CallRecord::new(&["…".to_owned()]);
-        record.begin(&git_folder, &Job::here(&git_folder));
+        record.begin(&git_folder, commit.as_deref(), &Job::here(&git_folder));
         // The parser's message may quote a secret.
         record.end_with(exit_code, "its command line is invalid".to_owned());
     }
@@ -183,8 +186,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut job = Job::here(folder.path());
         let [first, second] = ["first", "second"].map(|it| CallRecord::new(&[it.into()]));
-        first.begin(folder.path(), &job);
-        second.begin(folder.path(), &job);
+        first.begin(folder.path(), None, &job);
+        second.begin(folder.path(), None, &job);
         second.end(&Err(anyhow::anyhow!("no node")));
         first.end(&Ok(0));
         let latest = LocalCall::latest(folder.path(), &job).unwrap();
