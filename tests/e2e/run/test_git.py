@@ -105,9 +105,30 @@ async def test_unusual_checkouts(origin: Checkout, work: Path, flags: str, steps
     await agree(checkout)
 
 
-async def test_a_partial_clone_fetches_nothing_here(origin: Checkout, work: Path) -> None:
+@pytest.mark.parametrize("flags", ["--filter=tree:0", "--filter=blob:none", "--filter=blob:none --sparse"])
+async def test_a_partial_clone_is_compared_with_its_base_branch(origin: Checkout, work: Path, flags: str) -> None:
+    origin.git("config", "uploadpack.allowFilter", "true")
+    for branch, texts in [("topic", "23"), ("main", "4")]:
+        origin.git("switch", "--quiet", "-C", branch, "main")
+        for text in texts:
+            origin.write({"file": text, "in/deep/note": text})
+            origin.commit()
+    checkout = origin.clone(work / "checkout", "--branch=topic", *flags.split())
+    checkout.git("remote", "set-url", "origin", f"file://{origin.folder}")
+    await checkout.here("! git sparse-checkout list || git sparse-checkout set in")
+    script = "git diff origin/main...; git diff origin/main; git diff HEAD^"
+
+    checkout.git("config", "remote.origin.uploadpack", "false")
+    assert "cannot fetch into this partial clone" in (await checkout.run("true")).stderr
+    await checkout.shell(script, code=OWN_FAILURE)
+    checkout.git("config", "--unset", "remote.origin.uploadpack")
+    assert (await checkout.shell(script)).stdout == (await checkout.here(script)).stdout
+
+
+async def test_a_sparse_partial_clone_fetches_no_file_of_another_folder(origin: Checkout, work: Path) -> None:
     origin.git("config", "uploadpack.allowFilter", "true")
     checkout = origin.clone(work / "checkout", "--filter=blob:none", "--sparse")
+    checkout.git("remote", "set-url", "origin", f"file://{origin.folder}")
     assert (await checkout.shell("git status --porcelain; git show HEAD:file")).stdout == "first\nsecond\n"
     await checkout.shell("git show HEAD:out/side || true", code=OWN_FAILURE)
 

@@ -132,6 +132,8 @@ impl RunningGit {
         let mut git = Command::new("git");
         git.current_dir(folder).args(["--no-replace-objects", "--no-optional-locks"]);
         git.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        // A partial clone fetches objects, which the command may never need.
+        git.env("GIT_TERMINAL_PROMPT", "0");
         for name in REPOSITORY_VARIABLES.iter().filter(|_| is_submodule) {
             git.env_remove(name);
         }

@@ -18,6 +18,7 @@ use super::{
     listing::{ListedRepository, cluster_folders, is_below},
     memo::Memo,
 };
+use crate::warn;
 
 /// The most blobs in one pack, by their size in the caller's repository. The smallest go first.
 const MAX_BLOB_BYTES: u64 = 64 << 20;
@@ -107,13 +108,43 @@ impl<'a> History<'a> {
         self.plan.abbreviation
     }
 
+    /// Has a partial clone fetch what git needs to compare `HEAD` with each snapshot: the trees, and
+    /// the blobs that differ. A sparse checkout fetches only the blobs in its folders. Returns
+    /// whether that has worked.
+    pub(super) fn fetch_changes(&self) -> bool {
+        let Some(head) = &self.checkout.commit else { return false };
+        let fetch = || {
+            // It fails unless the checkout is sparse.
+            let list = ["-c", "core.quotePath=false", "sparse-checkout", "list"];
+            let folders = self.checkout.git(&list)?.text().map(|folders| folders + ":(glob)*");
+            let folders = folders.unwrap_or_default();
+            for snapshot in self.plan.snapshots.iter().filter(|snapshot| *snapshot != head) {
+                let mut diff = vec!["diff-tree", "-r", "--shortstat", snapshot, head, "--"];
+                diff.extend(folders.lines().map(|folder| folder.trim_start_matches('/')));
+                self.checkout.git(&diff)?.output()?;
+            }
+            Ok(Vec::new())
+        };
+        let key = ["fetched", head, &String::from_iter(self.plan.snapshots.iter().cloned())];
+        let has_fetched = self.memo.get(&key, fetch).is_ok();
+        if !has_fetched {
+            warn(
+                "git cannot fetch into this partial clone, so the runner may lack the files of the \
+                 base branch and of the parents of HEAD",
+            );
+        }
+        has_fetched
+    }
+
     /// The references and the packs. `changed` are the blobs of the index that no sent file has,
-    /// and no blob below the `withheld` folders is sent.
+    /// and no blob below the `withheld` folders is sent. `has_fetched` is the result of
+    /// [`Self::fetch_changes`].
     pub(super) fn files(
         &self,
         listed: &ListedRepository,
         changed: &[String],
         withheld: &BTreeSet<String>,
+        has_fetched: bool,
     ) -> anyhow::Result<GitFiles> {
         let Plan { tips, tags, snapshots, anchor, .. } = &self.plan;
         let mut files = self.references()?;
@@ -125,7 +156,7 @@ impl<'a> History<'a> {
             files.extend(self.pack(&key, || self.commits(&revisions))?);
         }
         let key = [
-            "snapshots",
+            if has_fetched { "fetched snapshots" } else { "snapshots" },
             &String::from_iter(snapshots.iter().cloned()),
             &listed.index,
             &format!("{}\0{}", listed.prefix, Vec::from_iter(withheld.clone()).join("\0")),

@@ -54,8 +54,11 @@ pub(super) fn git_files(
             *file != SentFile::Same && entry.mode != mode::SUBMODULE && !entry.flags.skips_worktree
         };
         let changed = exceptions.iter().filter(lacks_blob).map(|it| it.entry.object.to_string());
-        let mut sent = history.files(listed, &Vec::from_iter(changed), &listing.withheld)?;
-        let config = config(checkout, &settings.text()?, history.abbreviation());
+        let changed = Vec::from_iter(changed);
+        let settings = settings.text()?;
+        let has_fetched = is_partial_clone(&settings) && history.fetch_changes();
+        let mut sent = history.files(listed, &changed, &listing.withheld, has_fetched)?;
+        let config = config(checkout, &settings, history.abbreviation());
         sent.push(("config".to_owned(), config.into()));
         for (folder, name) in
             [(&checkout.git_folder, SPARSE_PATTERNS), (&checkout.common_folder, LOCAL_ATTRIBUTES)]
@@ -151,6 +154,12 @@ fn config(checkout: &Checkout, settings: &str, abbreviation: Option<usize>) -> S
         }
     }
     config
+}
+
+/// Whether the output of `git config --list -z` names a remote that has absent objects.
+fn is_partial_clone(settings: &str) -> bool {
+    let mut keys = settings.split('\0').filter_map(|setting| split_key(setting.lines().next()?));
+    keys.any(|key| matches!(key, ("remote", _, "promisor") | ("extensions", None, "partialclone")))
 }
 
 /// The section, the subsection and the name.
