@@ -30,6 +30,10 @@ use crate::{
 /// The two names of the flag, of which older versions of Bazel know only the second.
 const HELPER_FLAGS: [&str; 2] = ["credential_helper", "experimental_credential_helper"];
 
+/// A local action has the same key as on a worker, but it sees all that the job has left in its
+/// runner. So the runner turns this flag off.
+const UPLOAD_FLAG: &str = "remote_upload_local_results";
+
 /// A credential helper that has no credential, and its name in the runner's home.
 const EMPTY_HELPER: &str = r#"#!/bin/sh
 [ "$1" = get ] || { echo "${0##*/} is not installed in the runner" >&2; exit 127; }
@@ -147,9 +151,9 @@ impl BazelSetup {
             ["remote", "bes"].map(|kind| quoted(&format!("--{kind}_instance_name={instance}")));
         // With the downloader, Bazel gets its dependencies even if the runner has no network.
         let mut text = format!(
-            "common --remote_cache={server} {remote_instance}\n\
+            "common --remote_cache={server} {remote_instance} --no{UPLOAD_FLAG}\n\
              common --experimental_remote_downloader={server} --experimental_remote_downloader_local_fallback\n\
-             build {remote_instance} {bes_instance}\n"
+             build {remote_instance} {bes_instance} --no{UPLOAD_FLAG}\n"
         );
         text.extend(self.overrides(&server));
         text.extend(build.iter().map(|flags| format!("build {flags}\n")));
@@ -178,8 +182,8 @@ impl BazelSetup {
         self.lines.iter().any(|line| line.config.is_none() && line.words.contains(&flag))
     }
 
-    /// A line for each of the workspace's that names a server, a proxy or a credential helper, with
-    /// the same command and config.
+    /// A line for each of the workspace's that names a server, a proxy or a credential helper, or
+    /// sets [`UPLOAD_FLAG`]. It has the same command and config.
     fn overrides(&self, server: &str) -> BTreeSet<String> {
         let mut lines = BTreeSet::new();
         let helper = format!("127.0.0.1={HOME}/{EMPTY_HELPER_NAME}");
@@ -189,6 +193,7 @@ impl BazelSetup {
             let flags = (SERVER_FLAGS.map(|flag| (flag, server)).into_iter())
                 .chain(PROXY_FLAGS.map(|flag| (flag, "")))
                 .chain([(OUTPUT_SERVICE, ""), ("bes_upload_mode", "wait_for_upload_complete")])
+                .chain([(UPLOAD_FLAG, "false")])
                 .chain(HELPER_FLAGS.map(|flag| (flag, &*helper)));
             // The config of `setup` turns off the downloader of another service.
             let is_of_setup = self.config.is_some() && line.config == self.config;
