@@ -71,6 +71,64 @@ async def test_report_shows_the_latest_call_of_its_own_job(node: Node, checkout:
     assert report.startswith(f"{note}\n\n## Failed"), report
 
 
+async def test_report_shows_no_call_of_another_commit_but_that_of_its_ci_job(checkout: Checkout) -> None:
+    await checkout.run("true")
+    checkout.commit()
+    assert "lists no build" in (await command(checkout, "report", code=1)).stderr
+    checkout.environment["BBB_JOB"] = "commits-its-result"
+    await checkout.run("false", code=1)
+    checkout.commit()
+    assert await verdict(checkout) == "Failed"
+
+
+@pytest.mark.tools("bazel")
+@pytest.mark.parametrize("is_ci", [True, False], ids=["named", "unnamed"])
+async def test_report_shows_no_build_of_another_commit(node: Node, work: Path, is_ci: bool) -> None:
+    add_bazel(work)
+    checkout = Checkout(work / "checkout", node.url, WORKSPACE)
+    names = ["--build_metadata=BRANCH_NAME=main", f"--build_metadata=COMMIT_SHA={checkout.git('rev-parse', 'HEAD')}"] if is_ci else []
+    await run("bazel", "build", f"--bes_backend={node.url}", *names, "//:true", cwd=checkout.folder)
+    del checkout.environment["USER"]
+    assert await verdict(checkout) == "Passed"
+    checkout.commit()
+    report = await command(checkout, "report", code=1)
+    assert "lists no build" in report.stderr and not report.stdout
+
+
+async def test_log_prints_the_whole_output_of_a_call_to_its_caller(cluster: Cluster, policy: Path, work: Path) -> None:
+    policy.write_text(policy.read_text().replace('["execute", "run", "events"]', '["execute", "run", "pages"]'))
+    node = await cluster.add_node(1, f"--policy={policy}")
+    checkout = Checkout(work / "checkout", node.url)
+    checkout.environment["BBB_TOKEN"] = "bbb_dev"
+    # The first call has the line of its cold start.
+    await checkout.run("true")
+    silent = id_of(await checkout.run("true"))
+    call = await checkout.shell("seq 300000; echo the error >&2; exit 1", code=1)
+    for words in ([], [id_of(call)], [f"http://127.0.0.1:{node.port}/i/{id_of(call)}"]):
+        assert (await command(checkout, "log", *words)).stdout == f"==> stdout <==\n{call.stdout}==> stderr <==\nthe error\n"
+    assert (await command(checkout, "log", silent)).stdout == ""
+    checkout.environment["BBB_TOKEN"] = "bbb_bob"
+    refused = await command(checkout, "log", id_of(call), code=1)
+    assert "Only the caller" in refused.stderr and not refused.stdout
+
+
+@pytest.mark.tools("bazel")
+async def test_a_bazel_in_a_runner_uploads_no_local_result(cluster: Cluster, work: Path, gates: Path) -> None:
+    show_bazel(gates)
+    bind(gates / "bin", "/usr/local/bin")
+    node = await cluster.add_node(1, f"--sandbox_folder={gates}")
+    checkout = Checkout(work / "checkout", node.url, WORKSPACE)
+
+    async def is_uploaded(*flags: str) -> bool:
+        build = f"bazel build --strategy=Genrule=local {' '.join(flags)} //:true"
+        return "remote cache hit" in (await checkout.shell(f"{build}; bazel clean; {build}; bazel clean")).stderr
+
+    assert not await is_uploaded()
+    checkout.write({".bazelrc": "build --remote_upload_local_results\nbuild:ci --remote_upload_local_results=true\n"})
+    assert not await is_uploaded("--config=ci")
+    assert await is_uploaded("--remote_upload_local_results")
+
+
 @pytest.mark.parametrize("program", [BINARY, TRIAL / "bbb"], ids=["node", "bbb"])
 async def test_report_fails_after_an_invalid_command_line_of_run(checkout: Checkout, program: Path) -> None:
     async def typed(*words: str, code: int) -> None:

@@ -1,6 +1,6 @@
-//! The subcommand `log`. With a target, it prints the whole log of that test or action from the
-//! route `/i/ID/log/target`. With the name of a log, such as a running action's stdout, it follows
-//! that like `tail -f`, and resumes at the current offset if the node fails.
+//! The subcommand `log`. It prints the whole output of a call, or of one of a build's tests or
+//! actions, from the route `/i/ID/log/target`. With the name of a log, such as a running action's
+//! stdout, it follows that like `tail -f`, and resumes at the current offset if the node fails.
 
 use std::{io::Write, time::Duration};
 
@@ -20,8 +20,8 @@ pub struct Args {
     /// The id or URL of a build, which may be left out for the one that report shows. Or
     /// the name of a log, as in an operation's metadata, before which the node's URL may stand
     #[arg(value_name = "BUILD|NAME")]
-    first: String,
-    /// A label, like //app:test
+    first: Option<String>,
+    /// A label, like //app:test [default: the output of the call of run itself]
     #[arg(value_name = "TARGET")]
     second: Option<String>,
     #[command(flatten)]
@@ -36,15 +36,18 @@ pub(crate) async fn run(
     Args { first, second, server }: Args,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    // The arguments are `[BUILD] TARGET` or `[URL] NAME`.
-    let (url, name) = match second {
-        Some(name) => (Some(first), name),
-        None => (None, first),
+    // The arguments are `[BUILD] [TARGET]` or `[URL] NAME`.
+    let (url, name) = match (first, second) {
+        (Some(word), None) if !is_build(&word) => (None, Some(word)),
+        both => both,
     };
-    if is_label(&name) {
-        let text = of_target(server, url.as_deref(), name.trim()).await?;
-        return out.write_all(text.as_bytes()).context("cannot print the log");
-    }
+    let name = match name {
+        Some(name) if !is_label(&name) => name,
+        label => {
+            let text = of_build(server, url.as_deref(), label.as_deref().map(str::trim)).await?;
+            return out.write_all(text.as_bytes()).context("cannot print the log");
+        }
+    };
     anyhow::ensure!(
         name.contains('/'),
         "{name:?} is neither a label like //app:test nor a log's name"
@@ -58,7 +61,11 @@ pub(crate) async fn run(
     Ok(())
 }
 
-async fn of_target(server: ServerArgs, build: Option<&str>, label: &str) -> anyhow::Result<String> {
+async fn of_build(
+    server: ServerArgs,
+    build: Option<&str>,
+    label: Option<&str>,
+) -> anyhow::Result<String> {
     let connection = server.or_inferred(build)?.connect().await?;
     let FoundBuild { id, call, is_of_other_job } = report::find_build(&connection, build).await?;
     if is_of_other_job {
@@ -70,6 +77,11 @@ async fn of_target(server: ServerArgs, build: Option<&str>, label: &str) -> anyh
     );
     let page = format!("/log/target?{}", serde_urlencoded::to_string([("label", label)])?);
     report::poll(&connection, &id, &page, MAX_WAIT).await?.map_err(anyhow::Error::msg)
+}
+
+/// Whether it is a link, or an id. Every label has a colon or a slash, and so has a log's name.
+fn is_build(word: &str) -> bool {
+    word.contains("://") || word.starts_with("/i/") || !word.contains(['/', ':'])
 }
 
 /// The name of a log has no empty part, and a colon only in its instance name.

@@ -1,5 +1,6 @@
 //! `/i/ID/log/target?label=`: the whole output of one target's test or actions, as plain text for
-//! the subcommand `log`. Secrets are masked as on the pages.
+//! the subcommand `log`. Without a label, it is the output of a call. Secrets are masked as on the
+//! pages.
 
 use axum::body::Body;
 use axum::response::IntoResponse as _;
@@ -15,7 +16,7 @@ use http::header::CONTENT_TYPE;
 use super::attachment::{self, UnreadableFile};
 use super::invocation::Invocation;
 use super::{call, frame, masking, test_list};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::request::{PageRequest, PageResult};
 use crate::secrets::Secrets;
 use crate::secrets::download::{Chunks, masked};
@@ -35,8 +36,9 @@ struct Log {
 pub(super) async fn page(request: PageRequest) -> PageResult {
     let id = request.param("id");
     let build = Invocation::load_for(&request).await?.ok_or_else(|| frame::unknown(id))?;
-    let label = request.url.get("label").map(full_label);
-    let label = label.ok_or_else(|| Error::bad_request("Name a target with ?label=."))?;
+    let Some(label) = request.url.get("label").map(full_label) else {
+        return of_call(&request, &build).await;
+    };
     if build.is_call() && !build.is_running() && !call::has_all_builds(&build) {
         // An earlier build of the call may have passed where one that is not listed yet has failed.
         return Ok(
@@ -45,13 +47,47 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     }
     let is_running = build.is_running();
     let builds = if build.is_call() { call::builds(&request, &build).await? } else { vec![build] };
-    let mut logs = of_latest(&request, &builds, &label).await?;
+    let logs = of_latest(&request, &builds, &label).await?;
     if logs.is_empty() {
         let why = format!("No test or action of {label} has left output in this build.");
         let may_come = is_running || builds.iter().any(|build| build.live);
         let status = if may_come { StatusCode::ACCEPTED } else { StatusCode::GONE };
         return Ok((status, why).into_response());
     }
+    respond(&request, logs).await
+}
+
+/// The call's stdout, and then its stderr.
+async fn of_call(request: &PageRequest, call: &Invocation) -> PageResult {
+    let answer = |status: StatusCode, why: &'static str| Ok((status, why).into_response());
+    if !call.is_call() {
+        return answer(StatusCode::BAD_REQUEST, "This build is no call of run, so name a target.");
+    }
+    if call.is_running() || call.live && !call.events.complete {
+        return answer(
+            StatusCode::ACCEPTED,
+            "The output of this call is stored when it has ended.",
+        );
+    }
+    if call.has_events() && call.call_output.is_none() {
+        let why = "Only the caller and administrators see the output of a call.";
+        return answer(StatusCode::FORBIDDEN, why);
+    }
+    let secrets = masking::of_call(request, call).await;
+    let log = |file: &File| Log {
+        title: file.name.clone(),
+        file: file.clone(),
+        secrets: secrets.clone(),
+    };
+    let logs = Vec::from_iter(attachment::of_call(call).map(log));
+    let has_exited = call.events.complete && call.events.exit_name.is_empty();
+    if logs.is_empty() && !has_exited {
+        return answer(StatusCode::GONE, "The cluster has no output of this call.");
+    }
+    respond(request, logs).await
+}
+
+async fn respond(request: &PageRequest, mut logs: Vec<Log>) -> PageResult {
     if let Some(hidden) = logs.iter().find_map(|log| log.secrets.check().err()) {
         return Ok((StatusCode::ACCEPTED, hidden.detail).into_response());
     }
@@ -60,7 +96,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let mut parts = Vec::new();
     for Log { title, file, secrets } in logs {
         parts.extend(has_titles.then(|| text(format!("==> {title} <==\n"))));
-        match open(&request, &file).await {
+        match open(request, &file).await {
             Ok(chunks) => parts.push(masked(chunks, "stdout", secrets)),
             Err(UnreadableFile::Fault(fault)) => return Err(fault.into()),
             Err(why) if has_titles => parts.push(text(why.sentence(&file) + "\n")),
