@@ -12,6 +12,7 @@ use std::{
 
 use bbb_platform::{
     decimal::format_bytes,
+    is_masked_name,
     run::{HOME, MAX_STDIN_BYTES, STAND_INS},
 };
 use bbb_reapi::{Invalid, status::Code};
@@ -160,6 +161,8 @@ impl Call {
             *path = format!("{path}:{HOME}/{STAND_INS}");
         }
         let arguments = if self.grant.is_spare() {
+            // Another caller can read the environment of the server that this command starts.
+            environment.retain(|name, _| !is_masked_name(name));
             let command = self.options.warm_command.as_deref().unwrap_or_default();
             ["sh", "-c", command].map(Into::into).into()
         } else {

@@ -277,6 +277,7 @@ impl<R> Entry<R> {
             key: grant.runner_key,
             job_key: grant.job_key,
             job_calls: 1,
+            is_of_ci: options.is_of_ci,
             is_busy: true,
             called_ms: now_ms(),
             ..wanted.state.clone()
