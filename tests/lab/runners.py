@@ -19,7 +19,7 @@ from .settings import BINARY, CLIENTS
 from .tasks import wait_until
 
 COLD_START = "cold start in a new runner"
-LOST_RUNNER = "the files of its earlier steps are gone"
+LOST_RUNNER = "the files of its earlier steps are not here"
 OWN_FAILURE = 125
 # With this in its environment, a node holds a runner for its job for three seconds.
 SHORT_HOLD = {"BBB_TEST_TIMEOUT_SPEEDUP": "100"}

@@ -101,7 +101,7 @@ async def test_changes_that_cannot_come_back_fail_the_call(checkout: Checkout) -
     ended = await checkout.shell("echo 2 >file; : >\"$(printf 'a\\377')\"", "--apply", code=OWN_FAILURE)
     assert "nothing was applied" in ended.stderr and "is not UTF-8" in ended.stderr
     assert checkout.git("status", "--porcelain") == ""
-    await checkout.shell("rm a?", "--apply")
+    await checkout.shell("test ! -e a?; echo 3 >file", "--apply")
     assert checkout.git("status", "--porcelain") == "M file"
 
 
@@ -131,7 +131,10 @@ async def test_random_changes_on_both_sides(checkout: Checkout, work: Path, seed
         assert (ended.stdout, (await checkout.here(LIST)).stdout) == (expected, expected) and "undid" not in ended.stderr, script
 
 
-async def test_outside_of_ci_it_brings_all_that_the_previous_call_has_left(checkout: Checkout) -> None:
-    await checkout.shell("git mv file moved; echo 2 >new")
-    await checkout.shell("test ! -e file", "--apply")
-    assert sorted(it.name for it in checkout.folder.iterdir()) == [".git", "moved", "new"]
+async def test_outside_of_ci_it_brings_only_what_its_own_call_has_changed(checkout: Checkout) -> None:
+    checkout.write({"file": "my edit", "mine": "my new file", ".gitignore": "/target\n"})
+    generate = "test -e generated || echo 1 >generated"
+    await checkout.shell(f"git -c user.name=A -c user.email=a@example.com stash -qu; {generate}; mkdir target; touch stray target/a")
+    ended = await checkout.shell(f"test -e target/a -a ! -e stray; {generate}", "--apply")
+    assert "applied the changes of generated\n" in ended.stderr
+    assert (await checkout.here("cat file mine; test ! -e stray")).stdout == "my editmy new file"

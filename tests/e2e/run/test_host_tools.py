@@ -43,21 +43,23 @@ async def update(node: Node, tool: Path) -> None:
     assert "local/bin/tool" in line and "distrust" in line
 
 
-async def test_no_runner_or_save_outlives_an_update_and_a_running_call_does(cluster: Cluster, tool: Path, work: Path) -> None:
+async def test_no_runner_or_save_outlives_an_update_and_a_running_job_does(cluster: Cluster, tool: Path, work: Path) -> None:
     node = await cluster.add_node(2)
     origin = Checkout(work / "origin", node.url)
     main, waiting, later = (origin.clone(work / name, job=name) for name in ("main", "waiting", "later"))
-    cached = "mkdir -p ~/.cache; test -e ~/.cache/version || tool >~/.cache/version; cat ~/.cache/version"
-    assert (await until_saved(main, main.shell(cached, "--save"))).stdout == "9\n"
-    script = f'{cached}; until [ -e /usr/local/bin/sub/go ]; do sleep 0.$((1)); done'
-    running = asyncio.create_task(waiting.shell(script, "--save"))
+    cached = "test -e ~/version || tool >~/version; cat ~/version"
+    assert (await until_saved(main, main.shell(cached, "--keep=~/version", "--save"))).stdout == "9\n"
+    script = f"{cached}; until [ -e /usr/local/bin/sub/go ]; do sleep 0.$((1)); done"
+    running = asyncio.create_task(waiting.shell(script, "--keep=~/version"))
     await wait_until("the call runs", lambda: node.runs("sleep 0.1"), 60)
     await update(node, tool)
     (tool.parent / "sub").mkdir()
     (tool.parent / "sub/go").touch()
     assert (await running).stdout == "9\n"
+    step = await waiting.shell(cached, "--save")
+    assert step.stdout == "9\n" and "nothing was saved: the image or the worker's tools have changed" in step.stderr
     await until_no_runner_is_held(node)
-    call = await later.shell(cached)
+    call = await later.shell(cached, "--keep=~/version")
     assert call.stdout == "10\n" and COLD_START in call.stderr, call
 
 

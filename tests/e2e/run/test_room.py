@@ -2,14 +2,17 @@
 
 import asyncio
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from lab.actions import Action
 from lab.cluster import Cluster
 from lab.node import Node
-from lab.runners import COLD_START, DAEMON, OWN_FAILURE, SHORT_HOLD, Checkout, show
+from lab.runners import COLD_START, DAEMON, LOST_RUNNER, OWN_FAILURE, SHORT_HOLD, Checkout, show
 from lab.settings import BINARY, by_length
 from lab.tasks import wait_until
 
@@ -77,6 +80,16 @@ async def test_idle_runners_count_against_the_cache_size(cluster: Cluster, work:
     assert COLD_START not in (await checkout.shell("test -s ~/large")).stderr
 
 
+async def test_a_runner_that_a_ci_job_holds_is_not_evicted(cluster: Cluster, work: Path) -> None:
+    node = await cluster.add_node(1, "--cache_size=128MiB")
+    origin = Checkout(work / "origin", node.url)
+    job = origin.clone(work / "job", job="1")
+    await job.shell("head -c 20M /dev/urandom >~/large")
+    for _ in range(8):
+        await cluster.client(node).write(os.urandom(20 << 20))
+    await job.shell("test -s ~/large")
+
+
 async def test_a_limit_that_ends_a_call_is_named(cluster: Cluster, work: Path) -> None:
     checkout = Checkout(work / "checkout", (await cluster.add_node(1, "--cache_size=256MiB")).url)
     printed = await checkout.here("$RUN sh -c 'yes | head -c 80M' >/dev/null", code=OWN_FAILURE)
@@ -85,9 +98,11 @@ async def test_a_limit_that_ends_a_call_is_named(cluster: Cluster, work: Path) -
     assert "--cache_size" in written.stderr
 
 
-async def test_a_runner_that_cannot_start_a_command_is_replaced(checkout: Checkout) -> None:
+@pytest.mark.parametrize("job, code", [("", 0), ("1", OWN_FAILURE)])
+async def test_a_runner_that_cannot_start_a_command_is_replaced_outside_of_ci(checkout: Checkout, job: str, code: int) -> None:
+    checkout.environment |= {"BBB_JOB": job} if job else {}
     await checkout.run("perl", "-e", "while (defined(my $pid = fork)) { exec 'sleep', 600 unless $pid }")
-    await checkout.run("true")
+    assert LOST_RUNNER in (await checkout.run("true", code=code)).stderr
 
 
 async def test_an_idle_runner_gives_its_memory_to_an_action(checkout: Checkout, cluster: Cluster, node: Node) -> None:

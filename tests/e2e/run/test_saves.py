@@ -1,10 +1,12 @@
-"""New runners start from saves. Only two tests are in the main tier."""
+"""New runners start from saves. Only the quick tests are in the main tier."""
 
 import asyncio
 import hashlib
 import itertools
 import json
+import os
 import re
+import shutil
 import time
 from pathlib import Path
 
@@ -12,6 +14,7 @@ import pytest
 
 from lab.actions import Action
 from lab.cluster import Cluster
+from lab.loopback import CHECKOUT
 from lab.machine import add_programs
 from lab.manual import printed
 from lab.node import Node
@@ -22,15 +25,18 @@ from lab.settings import BINARY, CLIENTS, TRIAL
 from lab.tasks import wait_until
 
 release = pytest.mark.release
-MARKS = "mkdir -p ~/.cache; touch ~/.cache/marks; cat ~/.cache/marks"
+# Every job inherits this folder.
+STORE = "~/.npm/_cacache"
+MARKS = f"mkdir -p {STORE}; touch {STORE}/marks; cat {STORE}/marks"
 JOB_NUMBERS = itertools.count()
 
 
 @pytest.fixture
 def policy(policy: Path) -> Path:
-    """Adds the tokens `bbb_pr` and `bbb_other`, each with a scope of its own."""
+    """Adds the tokens `bbb_pr` and `bbb_other`, each with a scope of its own, and `bbb_release`, a second one of CI."""
     tokens = "".join(f'"pr/{name}" = "{hashlib.sha256(f"bbb_{name}".encode()).hexdigest()}"\n' for name in ("pr", "other"))
     rule = '[[rule]]\ntoken = "pr/*"\nrights = ["execute", "upload", "run", "internet", "events"]\nscope = "{identity}"\n\n'
+    tokens += f'"ci/release" = "{hashlib.sha256(b"bbb_release").hexdigest()}"\n'
     policy.write_text(policy.read_text().replace("[tokens]\n", f"[tokens]\n{tokens}").replace("[[rule]]\n", f"{rule}[[rule]]\n", 1))
     return policy
 
@@ -44,7 +50,7 @@ def job(origin: Checkout, token: str = "") -> Checkout:
 
 
 async def mark(checkout: Checkout, text: str, *flags: str, code: int = 0) -> Finished:
-    return await checkout.shell(f"{MARKS}; echo {text} >>~/.cache/marks; exit {code}", *flags, code=code)
+    return await checkout.shell(f"{MARKS}; echo {text} >>{STORE}/marks; exit {code}", *flags, code=code)
 
 
 async def save(checkout: Checkout, script: str, *flags: str) -> Finished:
@@ -52,7 +58,7 @@ async def save(checkout: Checkout, script: str, *flags: str) -> Finished:
 
 
 async def save_mark(checkout: Checkout, text: str) -> Finished:
-    return await save(checkout, f"{MARKS}; echo {text} >>~/.cache/marks")
+    return await save(checkout, f"{MARKS}; echo {text} >>{STORE}/marks")
 
 
 async def marks(checkout: Checkout, *flags: str) -> list[str]:
@@ -64,42 +70,68 @@ def key_of(call: Finished) -> str:
     return str(key)
 
 
-async def test_a_save_has_only_caches_and_unchanged_files_keep_their_times(checkout: Checkout) -> None:
-    names = ["same", "edited", "deleted", "formatted", "gone/module", "out/tracked"]
-    checkout.write({name: "1\n" for name in names} | {".gitignore": "target\nnode_modules\nbuilt\nunnamed\n"})
+async def test_a_save_gives_a_job_only_downloads_and_what_it_names(checkout: Checkout) -> None:
+    checkout.write({name: "1\n" for name in ("same", "deleted", "out/tracked")} | {".gitignore": "target\nbuilt\nunnamed\n"})
     checkout.commit()
-    leave = """mkdir -p ~/.cache/read-only ~/.cache/env target gone/target node_modules/.cache unnamed /tmp/tagged
-        touch leftover ~/leftover ~/.cache/env/pyvenv.cfg out/built unnamed/file
-        touch {target,gone/target,node_modules/.cache,/tmp/tagged}/CACHEDIR.TAG
-        echo 2 >formatted; cd ~/.cache; echo 1 >read-only/file; ln read-only/file hard; ln -s /etc/passwd soft; mkfifo pipe
-        chmod 640 hard; chmod 555 read-only; touch -d @1000.5 hard; cd ~-"""
-    show_times = "stat -c '%n %.9Y' same edited formatted .git/HEAD"
+    leave = f"""mkdir -p {STORE}/read-only ~/.cache/tool target unnamed /tmp/tagged
+        touch leftover ~/leftover ~/.cache/tool/a out/built unnamed/file {{target,/tmp/tagged}}/CACHEDIR.TAG
+        cd {STORE}; echo 1 >read-only/file; ln read-only/file hard; ln -s /etc/passwd soft; mkfifo pipe
+        chmod 640 hard; chmod 555 read-only; touch -d @1000.5 hard"""
     main = job(checkout)
     await main.run("--keep=out/", "--keep=unnamed", "--keep=typo", "--", "bash", "-ec", leave)
-    saved = await save(main, show_times, "--apply")
-    assert "(--keep names /build/checkout/typo, where nothing was made)" in saved.stderr
-    before = saved.stdout.splitlines()
-    checkout.git("rm", "--quiet", "deleted", "gone/module", "out/tracked")
-    checkout.write({"edited": "2\n"})
+    assert "(--keep names /build/checkout/typo, where nothing was made)" in (await save(main, "true")).stderr
+    checkout.git("rm", "--quiet", "deleted", "out/tracked")
     checkout.commit()
 
-    pull_request = job(checkout)
-    listed = await pull_request.shell("cd; find . /tmp -name .git -prune -o -print | LC_ALL=C sort", "--keep=out")
-    assert re.search(r"the save run\.\w+ of \d+ s ago starts a \w+ runner on \S+ \(more comes with --keep=\S+/unnamed\)", listed.stderr)
-    caches = ["", "/hard", "/read-only", "/read-only/file", "/soft"]
-    files = ["", "/.gitignore", "/edited", "/file", "/formatted", "/out", "/out/built", "/same", "/target", "/target/CACHEDIR.TAG"]
-    temporary = ["/tmp", "/tmp/tagged", "/tmp/tagged/CACHEDIR.TAG"]
-    found = [it for it in listed.stdout.split() if not re.fullmatch(r"\./\.b.*|\.", it)]
-    assert found == [*(f"./.cache{it}" for it in caches), *(f"./checkout{it}" for it in files), *temporary]
-    attributes = await pull_request.shell("cd ~/.cache; stat -c '%a %h %.1Y' hard; stat -c %a read-only; readlink soft")
-    assert attributes.stdout.splitlines() == ["640 2 1000.5", "555", "/etc/passwd"]
-    after = (await pull_request.shell(f"{show_times}; test edited -nt out/built; git status --porcelain -uno")).stdout.splitlines()
-    assert [old == new for old, new in zip(before, after, strict=True)] == [True, False, False, False]
-    # A file that returns to the saved content is newer than what was built meanwhile.
-    for text in ("2\n", "1\n"):
-        pull_request.write({"same": text})
-        await pull_request.shell("test same -nt out/built; touch out/built")
-    assert COLD_START in (await pull_request.shell("test ! -e target", "--fresh")).stderr
+    # The first job gets the spare, and the other one a new runner.
+    for _ in range(2):
+        pull_request = job(checkout)
+        listed = await pull_request.shell("cd; find . /tmp -name .git -prune -o -print | LC_ALL=C sort", "--keep=out")
+        line = r"the save run\.\w+ of \d+ s ago starts a \w+ runner on \S+ \(more comes with --keep=\S+/unnamed\)"
+        assert re.search(line, listed.stderr), listed.stderr
+        files = ["", "/.gitignore", "/file", "/out", "/out/built", "/same"]
+        downloads = ["", *(f"/_cacache{it}" for it in ("", "/hard", "/read-only", "/read-only/file", "/soft"))]
+        found = [it for it in listed.stdout.split() if not re.fullmatch(r"\./\.b.*|\.", it)]
+        assert found == [*(f"./.npm{it}" for it in downloads), *(f"./checkout{it}" for it in files), "/tmp"]
+        attributes = await pull_request.shell(f"cd {STORE}; stat -c '%a %h %.1Y' hard; stat -c %a read-only; readlink soft")
+        assert attributes.stdout.splitlines() == ["640 2 1000.5", "555", "/etc/passwd"]
+        assert (await pull_request.shell("test same -nt out/built; git status --porcelain")).stdout == ""
+    assert COLD_START in (await pull_request.shell("test ! -e ~/.npm", "--fresh")).stderr
+
+
+async def test_a_save_of_version_1_gives_a_job_only_what_it_inherits(checkout: Checkout, node: Node, work: Path) -> None:
+    key = key_of(await save(job(checkout), "true"))
+    inherited = [".npm/_cacache/a", "checkout/build/a", ".cache/bazel/_bazel_build/0/external/a"]
+    others = [".cache/go-build/a", "checkout/target/CACHEDIR.TAG", ".cache/bazel/_bazel_build/0/execroot/_main/bazel-out/a"]
+    for path in inherited + others:
+        (work / "old/home" / path).parent.mkdir(parents=True)
+        (work / "old/home" / path).write_text(path)
+    # That version has the format of `cache save`, with one more file.
+    shutil.copy(CHECKOUT / "tests/released/save-checkout-1.pb", work / "old/checkout")
+    await run(BINARY, "cache", "save", "old", ".", cwd=work / "old", env=checkout.environment)
+
+    async def post(route: str, body: object) -> str:
+        return (await run("curl", "-sf", "--json", json.dumps(body), f"http://127.0.0.1:{node.port}/files/{route}")).stdout
+
+    entry = json.loads(await post("restore", {"key": "old", "fallbacks": [], "paths": []}))
+    description = json.loads((CHECKOUT / "tests/released/save-description-1.json").read_text())
+    description |= dict.fromkeys(["saved_ms", "begun_ms"], int(time.time() * 1000))
+    await post("save", entry | {"key": key, "description": json.dumps(description)})
+    found = await job(checkout).shell(f"cd; cat {' '.join(inherited + others)} 2>/dev/null || true", "--keep=build")
+    assert found.stdout == "".join(inherited)
+
+
+async def test_a_refused_save_ends_no_spare(cluster: Cluster, work: Path) -> None:
+    node = await cluster.add_node(1, "--cache_size=128MiB")
+    origin = Checkout(work / "origin", node.url)
+    await save_mark(job(origin), "main")
+    await until_spares(node, 1)
+    # Each file takes a block of the disk.
+    refused = await job(origin).shell(f"cd {STORE}; seq 9000 | xargs touch", "--save")
+    assert "nothing was saved: it takes over 32 MiB, a quarter of the worker's --cache_size" in refused.stderr
+    assert len(list(work.glob("**/scheduler/spares-v1/*"))) == 1
+    await until_spares(node, 1)
+    assert "starts a spare runner" in (await job(origin).run("true")).stderr
 
 
 async def test_only_what_a_trusted_call_has_left_reaches_others(cluster: Cluster, policy: Path, work: Path) -> None:
@@ -154,7 +186,7 @@ async def test_a_withdrawn_save_takes_its_runners_and_spares_with_it(cluster: Cl
     if way == "distrust":
         await run(BINARY, "distrust", "--identity=ci/1", "now", env=main.environment)
     else:
-        command = printed("docs/how-to/run.md#saves", number=2).replace("run.5c1e0b7d2a9f4e6380ab", key)
+        command = printed("docs/reference/run.md#withdraw-a-save").replace("run.5c1e0b7d2a9f4e6380ab", key)
         await run("sh", "-c", command.replace("https://builds.example.com:1234", f"http://127.0.0.1:{node.port}"), env=main.environment)
         said = (await main.run("--save", "true")).stderr
         assert "nothing was saved: the runner descends from a save that was removed" in said or "in the background" in said
@@ -175,7 +207,8 @@ async def test_saves_start_from_nothing_regularly_and_expire(cluster: Cluster, p
     async def starts_cold(token: str, why: str) -> bool:
         return why in (await job(origin, token).run("true")).stderr
 
-    await wait_until("the writer renews the save", lambda: starts_cold("ci", "(to renew the save run."), 120)
+    await wait_until("another writer renews the save", lambda: starts_cold("release", "to renew the save run."), 120)
+    assert not await starts_cold("pr", COLD_START)
     assert time.monotonic() - began > renewal_s
     await wait_until("the save has expired for others", lambda: starts_cold("dev", COLD_START), 120)
     assert time.monotonic() - began > 2 * renewal_s
@@ -195,49 +228,49 @@ async def test_a_worker_follows_the_saves_and_a_stop_waits_for_one(cluster: Clus
 
     writer, _reader = await add_worker("writer"), await add_worker("reader")
     origin = Checkout(work / "origin", node.url)
-    listing = "cd ~/.cache; find . -printf '%p %y %m %l\n' -type f -printf '%T@ %n\n' -exec sha256sum {} ';' | LC_ALL=C sort"
+    listing = f"cd {STORE}; find . -printf '%p %y %m %l\n' -type f -printf '%T@ %n\n' -exec sha256sum {{}} ';' | LC_ALL=C sort"
     changes = [
         "mkdir -p a/b c; head -c 3M /dev/urandom >large; echo 1 >a/b/file; echo 1 >d; ln -s a e; echo 1 >f; ln f g; chmod 555 a/b",
         "chmod 755 a/b; rm -r a c d e g; echo 1 >a; ln -s large c; mkdir d e; echo 2 >e/file; echo 2 >g",
     ]
     main = job(origin, "ci")
     for change in changes:
-        saved = await save(main, f"mkdir -p ~/.cache; cd ~/.cache; {change}; {listing}", "--platform=Pool=writer")
+        saved = await save(main, f"mkdir -p {STORE}; cd {STORE}; {change}; {listing}", "--platform=Pool=writer")
         assert (await job(origin, "dev").shell(listing, "--platform=Pool=reader")).stdout == saved.stdout
     assert not re.search(r"uploaded \S+ MiB", saved.stderr)
 
-    large = await main.shell(f"head -c 150M /dev/urandom >~/.cache/large; {listing}", "--save", "--platform=Pool=writer")
+    large = await main.shell(f"head -c 150M /dev/urandom >{STORE}/large; {listing}", "--save", "--platform=Pool=writer")
     await writer.stop()
     assert (await job(origin, "dev").shell(listing, "--platform=Pool=reader")).stdout == large.stdout
 
 
 @release
-async def test_a_save_that_is_too_large_or_damaged_costs_one_line(cluster: Cluster, work: Path) -> None:
-    node = await cluster.add_node(1, "--cache_size=400MiB")
-    origin = Checkout(work / "origin", node.url)
-    too_large = await job(origin).shell("mkdir ~/.cache; truncate -s 101M ~/.cache/large", "--save")
-    assert "nothing was saved: it has over 100 MiB, a quarter of the worker's --cache_size" in too_large.stderr
-    await save_mark(job(origin), "main")
-    await until_spares(node, 1)
-    for copy in cluster.folder.glob("**/home/.cache/marks"):
-        copy.write_text("")
-    # The spare is a copy from before the damage.
-    first, second, third = await asyncio.gather(*(job(origin).shell(MARKS) for _ in range(3)))
-    assert all(it.stdout == "main\n" or re.search(rf"{COLD_START} .*cannot be used", it.stderr) for it in (first, second, third))
-    assert "its files are not complete" in first.stderr + second.stderr + third.stderr
-    assert await marks(job(origin)) == ["main"]
+async def test_the_checkouts_of_spares_count_against_their_share(cluster: Cluster, work: Path) -> None:
+    node = await cluster.add_node(1, "--cache_size=256MiB")
+    # Each has 24 MiB in a runner, so two fit.
+    for name in "abc":
+        checkout = Checkout(work / name, node.url)
+        (checkout.folder / "large").write_bytes(os.urandom(12 << 20))
+        checkout.commit()
+        await save(checkout, "true")
+    await until_spares(node, 2)
+    # The leader asks for the third one several times meanwhile.
+    for _ in range(20):
+        runners = json.loads((await node.get("/status.json"))[1])["runners"]
+        assert len([it for it in runners if it["identity"] == "spare" and not it["busy"]]) <= 2
+        await asyncio.sleep(0.5)
 
 
 @release
 @pytest.mark.tools("registry", "small-image")
-async def test_a_save_has_the_caches_in_its_image_and_no_other_change_of_it(cluster: Cluster, work: Path) -> None:
+async def test_a_save_has_the_downloads_in_its_image_and_no_other_change_of_it(cluster: Cluster, work: Path) -> None:
     with running_registry(work / "registry") as registry:
         image = registry.push("tools:1", "-C", CLIENTS / "small-image", ".")
         origin = Checkout(work / "origin", (await cluster.add_node(1, f"--allowed_images={registry.address}")).url)
         flags = [f"--image={image}", "--env=CARGO_HOME=/usr/cargo"]
-        await save(job(origin), "mkdir -p $CARGO_HOME/registry; echo crate >$CARGO_HOME/registry/a; echo 1 >$CARGO_HOME/config", *flags)
+        await save(job(origin), "mkdir -p $CARGO_HOME/registry/cache; cd $CARGO_HOME; echo crate >registry/cache/a; : >config", *flags)
         for _ in range(2):
-            assert (await job(origin).shell("cat $CARGO_HOME/registry/a; test ! -e $CARGO_HOME/config", *flags)).stdout == "crate\n"
+            assert (await job(origin).shell("cd $CARGO_HOME; cat registry/cache/a; test ! -e config", *flags)).stdout == "crate\n"
         assert COLD_START in (await job(origin).run("true")).stderr
 
 
@@ -250,20 +283,20 @@ async def test_a_spare_only_reads_and_gets_the_network_of_its_one_job(cluster: C
     await run("ip", "address", "add", "11.0.0.9/32", "dev", "lo")
     reach = f"curl -so /dev/null -m 60 -w '%{{http_code}}\\n' http://198.19.255.2:{node.port}/healthz || true"
     daemon = "setsid bash -c 'exec -a bazel\\(app\\) sleep 4321' >/dev/null 2>&1 & until pgrep -f '^bazel' >/dev/null; do :; done"
-    warm = f"mkdir -p ~/.cache; {{ {bbb} whoami; {reach}; }} >~/.cache/warmed; {daemon}"
+    warm = f"mkdir -p {STORE}; {{ {bbb} whoami; {reach}; }} >{STORE}/warmed; {daemon}"
     await save(job(origin, "ci"), f"test ! -e {gates}/saved", f"--warm={warm}")
     (gates / "saved").touch()
     for token, status in [("ci", "200"), ("pr", "000"), ("dev", "000")]:
         await until_spares(node, 1)
-        taken = await job(origin, token).shell(f"cat ~/.cache/warmed; pgrep -f ^bazel >/dev/null; {bbb} whoami; {reach}")
+        taken = await job(origin, token).shell(f"cat {STORE}/warmed; pgrep -f ^bazel >/dev/null; {bbb} whoami; {reach}")
         of_spare, of_job = taken.stdout.split("\n000\n", 1)
         assert "starts a spare runner" in taken.stderr and re.findall(r": (read.*)\.", of_spare) == ["read"], taken.output
         assert f"You are token:{token}/" in of_job and of_job.endswith(f"{status}\n")
 
-    await save(job(origin, "ci"), "true", "--warm=touch ~/.cache/half; echo ERROR: no such target >&2; exit 7")
+    await save(job(origin, "ci"), "true", f"--warm=mkdir -p {STORE}/half; echo ERROR: no such target >&2; exit 7")
 
     async def names_failure() -> bool:
-        said = (await job(origin, "dev").shell("test ! -e ~/.cache/half")).stderr
+        said = (await job(origin, "dev").shell(f"test ! -e {STORE}/half")).stderr
         await asyncio.sleep(2)  # Only an idle worker warms a spare.
         return "(its --warm has failed here: exit code 7; ERROR: no such target)" in said
 
@@ -306,7 +339,7 @@ async def test_a_pull_request_finds_bazel_running_after_a_restart(cluster: Clust
     (origin.folder / "list_primes_test.sh").chmod(0o755)
     origin.commit()
     main = job(origin, "ci")
-    await run("sh", "-c", printed("docs/how-to/run.md#saves", number=1), cwd=main.folder, env=main.environment)
+    await run("sh", "-c", printed("docs/how-to/run.md#saves"), cwd=main.folder, env=main.environment)
     await cluster.stop_all()
     await cluster.start(nodes)
     await until_spares(nodes[0], 2, timeout_s=600)
@@ -333,7 +366,7 @@ async def test_the_jobs_of_the_manual_save_only_on_main(cluster: Cluster, policy
     # The image's Cargo and npm list their earlier steps.
     (work / "files/usr/bin").mkdir(parents=True)
     for name in ("cargo", "npm"):
-        (work / "files/usr/bin" / name).write_text(f'#!/bin/sh\n{MARKS}; echo "$1" >>~/.cache/marks\n')
+        (work / "files/usr/bin" / name).write_text(f'#!/bin/sh\n{MARKS}; echo "$1" >>{STORE}/marks\n')
         (work / "files/usr/bin" / name).chmod(0o755)
     with running_registry(work / "registry") as registry:
         image = registry.push("tools:1", "-C", CLIENTS / "small-image", ".", "-C", work / "files", "./usr/bin/cargo", "./usr/bin/npm")

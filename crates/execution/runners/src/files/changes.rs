@@ -231,14 +231,15 @@ impl<'a> Search<'a> {
                 if is_left_out {
                     continue;
                 }
-                let path = text_of(path)?;
                 let Some(copies) = self.content_folder else {
                     if sent.is_none() {
                         clear(folder.file, &name)?;
+                        let path = String::from_utf8_lossy(&path).into_owned();
                         self.add(stamp.mtime, Change { path, content: None })?;
                     }
                     continue;
                 };
+                let path = text_of(path)?;
                 let content = if kind.is_file() {
                     let changed = self.changed_file((folder.file, &name), sent, copies);
                     changed.map_err(|it| naming(&path, &it))?
