@@ -31,19 +31,14 @@ class Recipe:
     command: list[str]
 
     @staticmethod
-    def parse(text: str) -> "Recipe":
-        words = shlex.split(text)
+    def of(name: str) -> "Recipe":
+        [block] = blocks(f"{PAGE}#{name}")
+        words = shlex.split(block.text)
         end = words.index("--")
         keeping = [word for word in words[:end] if word.startswith("--keep=")]
         saving = [word for word in words[:end] if word.startswith(("--save", "--warm="))]
-        assert words[:end] == ["buildbuildbuild", "run", *keeping, *saving], text
+        assert words[:end] == ["buildbuildbuild", "run", *keeping, *saving], block.text
         return Recipe(keeping, saving, words[end + 1 :])
-
-    @staticmethod
-    def of(name: str) -> "Recipe":
-        """Reads a recipe. Unlike `manual.printed`, this also works outside a suite."""
-        [block] = blocks(f"{PAGE}#{name}")
-        return Recipe.parse(block.text)
 
 
 @dataclass

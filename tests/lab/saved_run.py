@@ -1,21 +1,23 @@
-"""Measures how soon a new pull request compiles its edit. `scripts/bench saves` describes it."""
+"""Measures how soon a new pull request compiles its edit with each recipe of the manual. `scripts/bench saves` describes it."""
 
 import argparse
 import os
 import re
+import shlex
 import shutil
 import statistics
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from . import tasks
 from .buckets import Folder
 from .cluster import Cluster
-from .runners import COLD_START, Checkout, show, show_bazel, until_saved, until_spares
+from .recipes import Recipe, show_toolchain
+from .runners import COLD_START, Checkout, show, until_saved, until_spares
 from .settings import CLIENTS
 from .warm_run import ASPECT, TARGETS
 
@@ -29,10 +31,8 @@ MARK = '#!/bin/sh\ncase "$*" in *"$EDITED"*) echo "compiling $(date +%s.%N)" >&2
 class Project:
     title: str
     edited: str
-    script: str
-    tools: list[Path]
-    flags: list[str] = field(default_factory=list)
-    warm: str = ""
+    # The parts of the recipe to replace, so that it marks the compile and runs no tests.
+    replaced: dict[str, str]
 
 
 def cargo(source: Path, tools: Path) -> Project:
@@ -40,8 +40,7 @@ def cargo(source: Path, tools: Path) -> Project:
     (source / ".cargo").mkdir(exist_ok=True)
     vendor = show(CLIENTS / "ripgrep/vendor", tools / "vendor")
     (source / ".cargo/config.toml").write_text(f'[source]\ncrates-io.replace-with = "vendor"\nvendor.directory = "{vendor}"\n')
-    rust = show(Path(subprocess.check_output(["rustc", "--print", "sysroot"], text=True).strip()), tools / "rust")
-    return Project("Cargo: ripgrep", "crates/core/main.rs", f"RUSTC_WRAPPER={tools}/mark cargo build --quiet --offline", [rust])
+    return Project("Cargo: ripgrep", "crates/core/main.rs", {"cargo test": f"RUSTC_WRAPPER={tools}/mark cargo build --quiet"})
 
 
 def go(source: Path, tools: Path) -> Project:
@@ -53,8 +52,7 @@ def go(source: Path, tools: Path) -> Project:
     needs = f"require {demangle} v0.0.0\nreplace {demangle} => ./demangle\n"
     (source / "go.mod").write_text(f"module github.com/google/pprof\ngo 1.24\n{needs}")
     (source / "main.go").write_text('package main\nimport "github.com/google/pprof/driver"\nfunc main() { driver.PProf(nil) }\n')
-    script = f"GOPROXY=off GOTOOLCHAIN=local go build -toolexec={tools}/mark -o out/pprof"
-    return Project("Go: pprof", "internal/driver/cli.go", script, [show(CLIENTS / "go", tools / "go")])
+    return Project("Go: pprof", "internal/driver/cli.go", {"go test -count=1 ./...": f"go build -toolexec={tools}/mark -o out/pprof"})
 
 
 def npm(source: Path, tools: Path) -> Project:
@@ -63,28 +61,40 @@ def npm(source: Path, tools: Path) -> Project:
         shutil.copy(CLIENTS / "rxjs" / name, source)
     registry = subprocess.check_output(["npm", "config", "get", "registry"], text=True).strip()
     edited = "src/internal/Observable.ts"
-    script = f"""[ -d ~/.npm/_cacache ] || cp -r {show(CLIENTS / "rxjs/cache", tools / "cache")}/. ~/.npm
-        npm install --offline --no-audit --no-fund --ignore-scripts --registry={registry}
-        {tools}/mark node_modules/.bin/tsc --incremental --tsBuildInfoFile out/state --outDir out --lib es2020,dom --types node {edited}"""
-    return Project("npm: RxJS", edited, script, [], ["--keep=node_modules", "--keep=out"])
+    # The copy stands for the downloads of a cold runner.
+    download = f"[ -d ~/.npm/_cacache ] || cp -r {show(CLIENTS / 'rxjs/cache', tools / 'cache')}/. ~/.npm"
+    install = f"{download}; npm ci --offline --ignore-scripts --registry={registry}"
+    build = f"{tools}/mark node_modules/.bin/tsc --outDir out --lib es2020,dom --types node {edited}"
+    return Project("npm: RxJS", edited, {"npm ci": install, "npm test": build})
 
 
 def cmake(source: Path, tools: Path) -> Project:
     shutil.copytree(CLIENTS / "abseil", source)
-    script = f"cmake -G Ninja -B out -DCMAKE_CXX_STANDARD=17 -DCMAKE_CXX_COMPILER_LAUNCHER={tools}/mark && ninja -j2 -C out strings >&2"
-    shown = [show(CLIENTS / name, tools / name) for name in ("cmake", "ninja")]
-    return Project("CMake: Abseil's strings", "absl/strings/ascii.cc", script, shown, ["--keep=out"])
+    replaced = {
+        "-G Ninja": "-G Ninja -DCMAKE_CXX_STANDARD=17",
+        "cmake --build build": f"CCACHE_PREFIX={tools}/mark cmake --build build -j2 --target strings >&2",
+        "ctest --test-dir build": "",
+    }
+    return Project("CMake: Abseil's strings", "absl/strings/ascii.cc", replaced)
 
 
 def bazel(source: Path, tools: Path) -> Project:
     shutil.copytree(CLIENTS / "abseil", source)
-    show_bazel(tools)
     edited, environment = "absl/numeric/int128.cc", {"PATH": f"{tools}/bin:/usr/bin:/bin", "HOME": str(source.parent), "USER": "ann"}
     (source / "first.bzl").write_text(ASPECT)
     (source / "targets").write_bytes(subprocess.check_output(["bazel", "--batch", "query", TARGETS], cwd=source, env=environment))
     # Bazel analyses all targets. The aspect has it compile only the edited file.
     flags = f"--copt=-wrapper --copt={tools}/mark --output_groups=first --aspects=//:first.bzl%first --target_pattern_file=targets"
-    return Project("Bazel: Abseil", edited, f"bazel build {flags}", [tools], warm=f"bazel build --nobuild {flags}")
+    return Project("Bazel: Abseil", edited, {"bazel test": "bazel build", "//...": flags})
+
+
+def adapted(words: list[str], project: Project) -> list[str]:
+    """The words of a recipe with the project's replacements."""
+    line = shlex.join(words)
+    for old, new in project.replaced.items():
+        assert old in line, f"the recipe has no `{old}`"
+        line = line.replace(old, new)
+    return shlex.split(line)
 
 
 PROJECTS: dict[str, Callable[[Path, Path], Project]] = {"cargo": cargo, "go": go, "npm": npm, "cmake": cmake, "bazel": bazel}
@@ -93,31 +103,34 @@ PROJECTS: dict[str, Callable[[Path, Path], Project]] = {"cargo": cargo, "go": go
 async def measure(name: str, binary: Path, folder: Path) -> None:
     tools = folder / "tools"
     tools.mkdir()
+    toolchain = show_toolchain(name, tools)
     project = PROJECTS[name](folder / "origin", tools)
+    recipe = Recipe.of(name)
+    saving_call = adapted([*recipe.saving, "--", *recipe.command], project)
+    call = saving_call[saving_call.index("--") :]
     (tools / "mark").write_text(MARK.replace("$EDITED", project.edited))
     (tools / "mark").chmod(0o755)
     (folder / "bucket").mkdir()
     node_flags = [f"--sandbox_folder={tools}", "--cache_size=8GiB", "--memory=1GiB", "--write_back"]
     cluster = Cluster(binary, folder / "cluster", Folder(folder / "bucket"), node_flags)
-    flags = [f"--env=PATH={':'.join(f'{it}/bin' for it in project.tools)}:/usr/bin:/bin", *project.flags]
+    flags = [*toolchain.flags, *recipe.keeping]
     try:
         nodes = await cluster.add_nodes(2, 2)
-        origin = Checkout(folder / "origin", nodes[0].url, {".gitignore": "/bazel-*\n/target\n/out\n/node_modules\n"}, binary)
+        origin = Checkout(folder / "origin", nodes[0].url, {".gitignore": "/bazel-*\n/target\n/build\n/out\n/node_modules\n"}, binary)
 
         async def pull_request(expected: str, *more: str) -> float:
             job = origin.clone(folder / f"job-{time.time_ns()}", job=str(time.time_ns()))
             job.write({project.edited: f"{(job.folder / project.edited).read_text()}// {time.time_ns()}\n"})
             job.commit()
             began = time.time()
-            said = (await job.shell(project.script, *flags, *more)).stderr
+            said = (await job.run(*flags, *more, *call)).stderr
             assert expected in said, said
             # Cargo also repeats what an earlier compile has printed.
             starts = (float(line.split()[1]) - began for line in said.splitlines() if line.startswith("compiling "))
             return min(it for it in starts if it > 0)
 
         main = origin.clone(folder / "main", job="main")
-        warm = [f"--warm={project.warm}"] if project.warm else []
-        saved = await until_saved(main, main.shell(project.script, *flags, "--save", *warm), 600)
+        saved = await until_saved(main, main.run(*flags, *saving_call), 600)
         cold, new, spare = [], [], []
         for _ in range(ROUNDS):
             await cluster.stop_all()

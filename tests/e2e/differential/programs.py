@@ -1,10 +1,10 @@
 """A small program for each build tool that is tried through `run`."""
 
-import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
-from lab.runners import show, show_bazel
+from lab.recipes import show_toolchain
+from lab.runners import show
 from lab.settings import CLIENTS
 
 PARTS = ("a", "b", "c")
@@ -92,20 +92,11 @@ TOOLS = {
 
 def show_tool(name: str, tools: Path) -> str:
     """Returns the PATH with which the tool works, here and in a runner."""
-    if name == "bazel":
-        show_bazel(tools)
-        folders = [tools]
-    elif name == "cargo":
-        folders = [show(Path(subprocess.check_output(["rustc", "--print", "sysroot"], text=True).strip()), tools / "rust")]
-    elif name == "go":
-        folders = [show(CLIENTS / "go", tools / "go")]
-    elif name == "python":
-        [packages] = (CLIENTS / "pre-commit/lib").glob("*/site-packages")
-        (tools / "bin").mkdir()
-        program = tools / "bin/pre-commit"
-        program.write_text(f'#!/bin/sh\nPYTHONPATH={show(packages, tools / "packages")} exec python3 -m pre_commit "$@"\n')
-        program.chmod(0o755)
-        folders = [tools]
-    else:
-        folders = [show(CLIENTS / it, tools / it) for it in ("cmake", "ninja")]
-    return ":".join([*(f"{folder}/bin" for folder in folders), "/usr/bin", "/bin"])
+    if name != "python":
+        return show_toolchain(name, tools).variables["PATH"]
+    [packages] = (CLIENTS / "pre-commit/lib").glob("*/site-packages")
+    (tools / "bin").mkdir()
+    program = tools / "bin/pre-commit"
+    program.write_text(f'#!/bin/sh\nPYTHONPATH={show(packages, tools / "packages")} exec python3 -m pre_commit "$@"\n')
+    program.chmod(0o755)
+    return f"{tools}/bin:/usr/bin:/bin"

@@ -128,6 +128,9 @@ class Walk:
         # Java does not read HOME.
         variables["JAVA_TOOL_OPTIONS"] = f"-Duser.home={home}"
         self.expected[tree] = await run(*self.command, code=None, cwd=clone.folder, env=variables)
+        if self.expected[tree].code == 0:
+            for flag in self.recipe.keeping:
+                assert any((home / flag.removeprefix("--keep=~/")).iterdir()), f"the tool does not use the folder of {flag}"
         if self.recipe.command[0] == "bazel":
             await run("bazel", "shutdown", cwd=clone.folder, env=variables)
         subprocess.run(["sh", "-c", 'find "$0" -type d -exec chmod u+w {} + && rm -rf "$0"', home], check=True)

@@ -23,7 +23,7 @@ from .programs import PARTS, TOOLS, Tool, show_tool
 from .recipe_walk import COMMITS_PER_ROUND, Walk
 
 pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns(NODE_IS_LOST), pytest.mark.tools("network")]
-NEEDS_TOOLS = pytest.mark.tools("bazel", "cmake", "ninja", "go", "pre-commit")
+NEEDS_TOOLS = pytest.mark.tools("bazel", "ccache", "cmake", "ninja", "go", "pre-commit")
 
 STEPS = ("edit", "commit", "branch", "switch", "revert", "break", "delete", "rapid", "interrupt", "restart")
 
