@@ -109,7 +109,7 @@ pub(super) async fn fetch(
     });
     writer.write_all(&entries)?;
     ensure_distinct(&entries)?;
-    let here = Path::new(".").canonicalize()?;
+    let here = std::env::current_dir().unwrap_or_default();
     let shown = |path: &PathBuf| path.strip_prefix(&here).unwrap_or(path).display().to_string();
     Ok(NotFetched { missing, edited: edited.iter().map(shown).collect() })
 }

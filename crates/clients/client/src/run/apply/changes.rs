@@ -1,5 +1,5 @@
-//! Decides which changes of `--apply` are made in the checkout. Whatever they say, none is made in a
-//! git folder or at a path that git ignores. Only what is still as it was sent is replaced or
+//! Decides which changes of `--apply` are made in the checkout. Whatever they say, none is made in
+//! a git folder or at a path that git ignores. Only what is still as it was sent is replaced or
 //! removed, which is checked after the download and right before the change.
 
 use std::{
@@ -171,7 +171,8 @@ impl<'a> Applier<'a> {
         Ok(ignored)
     }
 
-    /// The content of a file or symlink, with its mode and blob as `ScannedFiles::as_git_entry` has them.
+    /// The content of a file or symlink, with its mode and blob as `ScannedFiles::as_git_entry` has
+    /// them.
     fn entry_at(
         &self,
         path: &Path,
