@@ -151,6 +151,7 @@ def surroundings(request: pytest.FixtureRequest, work: Path) -> Iterator[None]:
     option = request.config.option
     has_filter = option.keyword or option.markexpr or getattr(option, "lf", False)
     is_narrowed = has_filter or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)
+    # Tests beside a script run in other sessions, and may take the suite's blocks there.
     is_part = (SUITES / work.name / "suite").exists() and any((SUITES / work.name).glob("test_*.py"))
     if work.parent == RUNS and not is_narrowed and not is_part:
         assert manual.left_by(work.name) == [], "the suite has not run these blocks of the manual"

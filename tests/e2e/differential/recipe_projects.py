@@ -115,7 +115,8 @@ GO = Project(
         "go.mod": "module app\ngo 1.26\n",
         "main.go": 'package main\nimport "fmt"\nfunc main() { fmt.Println(a(), b(), c()) }\n',
         "cmd/tool/main.go": "package main\nfunc main() {}\n",
-        "cmd/native/main.go": 'package main\n// #include "../../include/code.h"\nimport "C"\nimport "os"\nfunc main() { os.Exit(C.CODE) }\n',
+        "cmd/native/main.go": 'package main\n// #include "../../include/code.h"\nimport "C"\n'
+        'import "os"\nfunc main() { os.Exit(C.CODE) }\n',
         "include/code.h": "#define CODE 0\n",
         "e2e/check.sh": "true\n",
         "e2e/programs_test.go": GO_TEST,
@@ -225,7 +226,8 @@ def test_answer():
 PYTHON = Project(
     {
         "pyproject.toml": PYPROJECT,
-        "lib/pyproject.toml": '[project]\nname = "shared"\nversion = "1"\n[build-system]\nrequires = ["uv_build"]\nbuild-backend = "uv_build"\n',
+        "lib/pyproject.toml": '[project]\nname = "shared"\nversion = "1"\n'
+        '[build-system]\nrequires = ["uv_build"]\nbuild-backend = "uv_build"\n',
         "lib/src/shared/__init__.py": "ANSWER = 42\n",
         "main.py": "import a\nimport b\nimport c\n\nprint(a.VALUE, b.VALUE, c.VALUE)\n",
         "test_app.py": PYTHON_TEST,

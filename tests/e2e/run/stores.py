@@ -110,7 +110,8 @@ def _javascript_files() -> dict[str, bytes | str]:
         return _tarball({"package/package.json": '{"name": "answer", "version": "1.0.0"}', "package/value": f"{value}\n"})
 
     original = package(42)
-    dist = {"tarball": f"{REGISTRY}/answer-1.0.0.tgz", "integrity": f"sha512-{base64.b64encode(hashlib.sha512(original).digest()).decode()}"}
+    checksum = base64.b64encode(hashlib.sha512(original).digest()).decode()
+    dist = {"tarball": f"{REGISTRY}/answer-1.0.0.tgz", "integrity": f"sha512-{checksum}"}
     versions = {"1.0.0": {"name": "answer", "version": "1.0.0", "dist": dist}}
     listing = {"name": "answer", "dist-tags": {"latest": "1.0.0"}, "versions": versions, "time": {"1.0.0": "2020-01-01T00:00:00.000Z"}}
     return {
