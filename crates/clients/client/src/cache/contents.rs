@@ -37,9 +37,12 @@ pub(super) async fn read(
     let mut all = Tree::new();
     for saved in saves {
         let root = saved.root.digest().context(INVALID_ENTRY)?;
-        let listed = reader.list(Path::new(""), root, max_items.saturating_sub(all.len())).await?;
-        let covered = listed.into_iter().filter(|(path, _)| saved.paths.cover(path));
-        let mut contents = Tree::from_iter(covered.map(|(path, it)| (path, undated(it.kind))));
+        let mut contents =
+            reader.list(Path::new(""), root, max_items.saturating_sub(all.len())).await?;
+        contents.retain(|path, item| {
+            *item = undated(item.kind.clone());
+            saved.paths.cover(path)
+        });
         anyhow::ensure!(saved.paths.iter().all(|it| contents.contains_key(it)), INVALID_ENTRY);
         if let Some(blob) = &saved.attributes {
             add_attributes(&reader, blob.digest().context(INVALID_ENTRY)?, &mut contents).await?;

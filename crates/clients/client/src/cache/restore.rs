@@ -1,7 +1,7 @@
 //! The last step of `cache restore`: writes a cache entry's files as tar would extract them. Only
 //! files that differ from the local ones are downloaded, and files outside the entry stay.
 
-use std::{collections::HashSet, path::PathBuf};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use rustix::{
@@ -39,8 +39,8 @@ pub(super) async fn write(
 ) -> anyhow::Result<usize> {
     // As with tar, the umask does not apply to the saved modes for root.
     let allowed = if geteuid().is_root() { PERMISSIONS } else { allowed };
-    let mut entries = Tree::new();
-    let mut unchanged = HashSet::new();
+    let mut entries = Vec::new();
+    let mut is_changed = Vec::new();
     for (relative, saved) in contents {
         let path = locations.of(relative).context(INVALID_ENTRY)?;
         let is_folder = local.metadata.get(relative).is_some_and(|found| found.is_dir());
@@ -52,17 +52,17 @@ pub(super) async fn write(
         let mut entry = saved.clone();
         entry.mode = saved.mode.map(|mode| mode & allowed);
         entry.hard_link = original_of(saved, contents).and_then(|original| locations.of(original));
-        if let EntryKind::File { digest, .. } = &saved.kind
-            && local.files.get(relative) == Some(digest)
-        {
-            unchanged.insert(path.clone());
-        }
-        entries.insert(path, entry);
+        is_changed.push(match &saved.kind {
+            EntryKind::File { digest, .. } => local.files.get(relative) != Some(digest),
+            EntryKind::Symlink(_) | EntryKind::Folder => true,
+        });
+        entries.push((path, entry));
     }
     let mut writer = TreeWriter::new(locations.roots());
-    let downloads = writer.stage(entries.iter().filter(|(path, _)| !unchanged.contains(*path)))?;
+    let changed = entries.iter().zip(is_changed).filter(|(_, is_changed)| *is_changed);
+    let downloads = writer.stage(changed.map(|((path, entry), _)| (path, entry)))?;
     cas.download(&downloads, progress).await?;
-    writer.write_all(&entries).context(PartlyWritten)?;
+    writer.write_all(&Tree::from_iter(entries)).context(PartlyWritten)?;
     Ok(downloads.values().map(Vec::len).sum())
 }
 

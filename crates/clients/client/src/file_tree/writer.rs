@@ -7,11 +7,12 @@
 //! - A folder gives way to another entry only if it holds no file.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     fs::{self, DirBuilder, Permissions},
     io::{self, ErrorKind},
+    ops::Bound,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, symlink},
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
     time::SystemTime,
 };
 
@@ -29,7 +30,7 @@ const OWNER_RWX: u32 = 0o700;
 /// absolute.
 #[derive(Default)]
 pub(crate) struct TreeWriter {
-    roots: HashSet<PathBuf>,
+    roots: BTreeSet<PathBuf>,
     /// Paths that were seen to be folders, with no symlink at or above them.
     real_folders: HashSet<PathBuf>,
     /// The temporary folders, by parent. Each is on the file system of its files' destinations.
@@ -204,10 +205,10 @@ impl TreeWriter {
     /// The parents of `path`, from the innermost up to the outermost one that is no real folder.
     /// Fails unless `path` is at or below a root.
     fn missing_parents<'p>(&mut self, path: &'p Path) -> anyhow::Result<Vec<&'p Path>> {
-        // A path that ends in `..` has no file name.
-        let top =
-            path.ancestors().find(|top| self.roots.contains(*top) || top.file_name().is_none());
-        let is_inside = top.is_some_and(|top| self.roots.contains(top));
+        let earlier_roots = self.roots.range::<Path, _>((Bound::Unbounded, Bound::Included(path)));
+        let below = earlier_roots.rev().find_map(|root| path.strip_prefix(root).ok());
+        let is_inside =
+            below.is_some_and(|below| !below.components().any(|it| it == Component::ParentDir));
         anyhow::ensure!(is_inside, "{path:?} is outside of the folder that is written");
         let parents = path.ancestors().skip(1);
         let mut missing =

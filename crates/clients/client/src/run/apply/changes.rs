@@ -16,7 +16,7 @@ use bbb_git::{ObjectId, mode};
 
 use super::SentCheckout;
 use crate::{
-    file_tree::{EntryKind, Tree, TreeEntry, TreeWriter, with_executable_bits},
+    file_tree::{EntryKind, TreeEntry, TreeWriter, with_executable_bits},
     run::scan::{hash, split},
 };
 
@@ -67,8 +67,8 @@ impl<'a> Applier<'a> {
         let allowed = changes.iter().filter(|(path, _)| self.obstacle(path).is_ok());
         let root = &self.sent.checkout.root;
         let entry = |(path, kind): &PathChange| Some((root.join(path), kind.clone()?.into()));
-        let entries = Tree::from_iter(allowed.filter_map(entry));
-        self.writer.stage(&entries)
+        let entries = Vec::from_iter(allowed.filter_map(entry));
+        self.writer.stage(entries.iter().map(|(path, entry)| (path, entry)))
     }
 
     /// Removals make way for the rest, and changed rules decide about the other new files.
