@@ -33,6 +33,7 @@ class Project:
     edited: str
     # The parts of the recipe to replace, so that it marks the compile and runs no tests.
     replaced: dict[str, str]
+    new_line: str = "// {}"
 
 
 def cargo(source: Path, tools: Path) -> Project:
@@ -75,7 +76,8 @@ def cmake(source: Path, tools: Path) -> Project:
         "cmake --build build": f"CCACHE_PREFIX={tools}/mark cmake --build build -j2 --target strings >&2",
         "ctest --test-dir build": "",
     }
-    return Project("CMake: Abseil's strings", "absl/strings/ascii.cc", replaced)
+    # ccache compiles nothing for a new comment.
+    return Project("CMake: Abseil's strings", "absl/strings/ascii.cc", replaced, new_line="static_assert({} > 0);")
 
 
 def bazel(source: Path, tools: Path) -> Project:
@@ -120,12 +122,12 @@ async def measure(name: str, binary: Path, folder: Path) -> None:
 
         async def pull_request(expected: str, *more: str) -> float:
             job = origin.clone(folder / f"job-{time.time_ns()}", job=str(time.time_ns()))
-            job.write({project.edited: f"{(job.folder / project.edited).read_text()}// {time.time_ns()}\n"})
+            job.write({project.edited: f"{(job.folder / project.edited).read_text()}{project.new_line.format(time.time_ns())}\n"})
             job.commit()
             began = time.time()
             said = (await job.run(*flags, *more, *call)).stderr
             assert expected in said, said
-            # Cargo also repeats what an earlier compile has printed.
+            # A tool may also repeat what an earlier compile has printed.
             starts = (float(line.split()[1]) - began for line in said.splitlines() if line.startswith("compiling "))
             return min(it for it in starts if it > 0)
 
