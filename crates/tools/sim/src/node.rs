@@ -267,6 +267,11 @@ impl Node {
                 Err(error) => return Response::Refused(error.to_string()),
             }
         }
+        // The client of a call first asks the same node for its missing files. A node that has just
+        // started holds that lookup until it knows the others, and so the leader.
+        if submission.is_call() {
+            let _ = self.storage.stores.cas.find_missing(&[submission.key.action]).await;
+        }
         match self.dispatch.submit(submission).await {
             Ok(watch) => follow(watch, client).await,
             Err(error) => refused(&error),

@@ -90,10 +90,10 @@ impl NodeStorage {
         {
             peers.share_pending(pending, tasks);
         }
-        if cluster.world.seed() & write_back::WRITE_BACK != 0
-            && machine.has_write_back
-            && cluster.sabotage != Some(Sabotage::ServeBeforeMeeting)
-        {
+        let seed = cluster.world.seed();
+        let needs_meeting = seed & write_back::WRITE_BACK != 0 && machine.has_write_back
+            || seed & crate::MAINTENANCE != 0;
+        if needs_meeting && cluster.sabotage != Some(Sabotage::ServeBeforeMeeting) {
             meet_before_serving(&peers, tasks);
         }
         let instance = InstanceName::default();
