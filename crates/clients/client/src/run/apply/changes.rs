@@ -1,5 +1,5 @@
-//! Decides which changes of `--apply` are made in the checkout. Whatever they say, none is made in a
-//! git folder or at a path that git ignores. Only what is still as it was sent is replaced or
+//! Decides which changes of `--apply` are made in the checkout. Whatever they say, none is made in
+//! a git folder or at a path that git ignores. Only what is still as it was sent is replaced or
 //! removed, which is checked after the download and right before the change.
 
 use std::{
@@ -16,7 +16,7 @@ use bbb_git::{ObjectId, mode};
 
 use super::SentCheckout;
 use crate::{
-    file_tree::{EntryKind, Tree, TreeEntry, TreeWriter, with_executable_bits},
+    file_tree::{EntryKind, TreeEntry, TreeWriter, with_executable_bits},
     run::scan::{hash, split},
 };
 
@@ -67,8 +67,8 @@ impl<'a> Applier<'a> {
         let allowed = changes.iter().filter(|(path, _)| self.obstacle(path).is_ok());
         let root = &self.sent.checkout.root;
         let entry = |(path, kind): &PathChange| Some((root.join(path), kind.clone()?.into()));
-        let entries = Tree::from_iter(allowed.filter_map(entry));
-        self.writer.stage(&entries)
+        let entries = Vec::from_iter(allowed.filter_map(entry));
+        self.writer.stage(entries.iter().map(|(path, entry)| (path, entry)))
     }
 
     /// Removals make way for the rest, and changed rules decide about the other new files.
@@ -171,7 +171,8 @@ impl<'a> Applier<'a> {
         Ok(ignored)
     }
 
-    /// The content of a file or symlink, with its mode and blob as `ScannedFiles::as_git_entry` has them.
+    /// The content of a file or symlink, with its mode and blob as `ScannedFiles::as_git_entry` has
+    /// them.
     fn entry_at(
         &self,
         path: &Path,
