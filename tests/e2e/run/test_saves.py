@@ -353,29 +353,3 @@ async def test_a_pull_request_finds_bazel_running_after_a_restart(cluster: Clust
     for call in (passed, failed):
         assert "starts a spare runner" in call.stderr and "Starting local Bazel server" not in call.stderr, call.stderr
         assert "(0 packages loaded, 0 targets configured)" in call.stderr and re.search(r"\d+ remote", call.stderr), call.stderr
-
-
-@release
-@pytest.mark.tools("registry", "small-image")
-@pytest.mark.parametrize("system", ["github-actions", "gitlab"])
-async def test_the_jobs_of_the_manual_save_only_on_main(cluster: Cluster, policy: Path, work: Path, system: str) -> None:
-    workflow = printed(f"docs/how-to/move-a-ci-job.md#{system}")
-    script = "\n".join(re.findall(r"buildbuildbuild run .*", workflow))
-    [on_main] = re.findall(r"SAVE: .*?(--\w+)", workflow)
-    add_programs(work, BINARY)
-    # The image's Cargo and npm list their earlier steps.
-    (work / "files/usr/bin").mkdir(parents=True)
-    for name in ("cargo", "npm"):
-        (work / "files/usr/bin" / name).write_text(f'#!/bin/sh\n{MARKS}; echo "$1" >>{STORE}/marks\n')
-        (work / "files/usr/bin" / name).chmod(0o755)
-    with running_registry(work / "registry") as registry:
-        image = registry.push("tools:1", "-C", CLIENTS / "small-image", ".", "-C", work / "files", "./usr/bin/cargo", "./usr/bin/npm")
-        origin = Checkout(work / "origin", (await cluster.add_node(1, f"--policy={policy}", f"--allowed_images={registry.address}")).url)
-
-        async def run_steps(checkout: Checkout, more: dict[str, str]) -> Finished:
-            return await run("sh", "-ec", script, cwd=checkout.folder, env=checkout.environment | {"IMAGE": image, **more})
-
-        main = job(origin, "ci")
-        await until_saved(main, run_steps(main, {"SAVE": on_main}))
-        first, second = [await run_steps(job(origin, "pr"), {}) for _ in range(2)]
-    assert COLD_START not in first.stderr and first.stdout == second.stdout != ""

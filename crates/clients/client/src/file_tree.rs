@@ -15,7 +15,7 @@ use bbb_digest::Digest;
 use bbb_reapi::Directory;
 use bbb_store::MAX_MESSAGE_BYTES;
 
-pub(crate) use self::writer::{TreeWriter, make_writable, with_executable_bits};
+pub(crate) use self::writer::{TreeWriter, with_executable_bits};
 use crate::{
     progress::Progress,
     remote_cas::{LocalBlob, RemoteCas},

@@ -221,7 +221,7 @@ impl TreeWriter {
 }
 
 /// Lets the owner change the entries of the folder at `path`, if there is one.
-pub(crate) fn make_writable(path: &Path) -> io::Result<()> {
+fn make_writable(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() && found.mode() & OWNER_RWX != OWNER_RWX => {
             set_attributes(path, Some(found.mode() | OWNER_RWX), None)
