@@ -141,8 +141,8 @@ STORES = {
         variables=("PNPM_HOME",),
         lock="pnpm install --lockfile-only",
         use="pnpm install --frozen-lockfile >&2; cat node_modules/answer/value",
-        # The copy is a hard link of the store's file. pnpm checks that file only if it is clearly newer than its download.
-        edit_unpacked_copy="echo 41 >node_modules/answer/value; touch -d '1 second' node_modules/answer/value",
+        # sed replaces the file, which is a hard link of the store's entry.
+        edit_unpacked_copy="sed -i s/42/41/ node_modules/answer/value",
         alter_entry='entry=$(find ~ -path "*/store/*" -type f -size 3c); echo 41 >"$entry"; touch -r altered "$entry"',
     ),
 }

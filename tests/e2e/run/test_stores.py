@@ -21,6 +21,11 @@ EACH_STORE = [pytest.param(name, marks=pytest.mark.tools(*tools)) for name, tool
 EACH_VARIABLE = [
     pytest.param(name, variable, marks=pytest.mark.tools(*tools)) for name, tools in TOOLS.items() for variable in STORES[name].variables
 ]
+UNCHECKED = {
+    "cargo": "Cargo checks a crate only when it downloads it",
+    "go": "Go trusts the file NAME.ziphash beside an archive",
+    "pnpm": "pnpm checks only the files that are newer than their download",
+}
 
 
 @dataclass
@@ -86,9 +91,21 @@ async def test_a_store_passes_on_where_its_variable_says(jobs: Jobs, variable: s
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", EACH_STORE)
-async def test_a_later_job_never_uses_an_altered_entry(jobs: Jobs) -> None:
+async def test_a_later_job_gets_no_altered_entry_that_the_tool_checks(jobs: Jobs, name: str) -> None:
     for job in await jobs.after(jobs.store.alter_entry):
-        assert job.stdout == ("42\n" if job.code == 0 else ""), job.output
+        if name in UNCHECKED:
+            assert (job.code, job.stdout) == (0, "41\n"), f"it is no longer true that {UNCHECKED[name]}"
+        else:
+            assert job.stdout == ("42\n" if job.code == 0 else ""), job.output
+
+
+@pytest.mark.release
+@pytest.mark.tools("npm", "pnpm")
+@pytest.mark.parametrize("name", ["pnpm"])
+async def test_an_edit_through_a_hard_link_of_pnpm_reaches_no_later_job(jobs: Jobs) -> None:
+    # pnpm overlooks an edit in the first moments after the download. This one has the time of a later step.
+    for job in await jobs.after("echo 41 >node_modules/answer/value; touch -d '1 second' node_modules/answer/value"):
+        assert (job.code, job.stdout) == (0, "42\n"), job.output
 
 
 @pytest.mark.release
