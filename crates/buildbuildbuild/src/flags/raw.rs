@@ -74,7 +74,7 @@ pub struct Flags {
     #[arg(long, value_name = "TIME", help_heading = NODE)]
     pub distrust_results_before: Option<String>,
     /// Graceful shutdown on SIGTERM: how long running actions and uploads may finish, after up to
-    /// an hour for running calls of run [default: 25s]
+    /// an hour for the jobs of run [default: 25s]
     #[arg(long, value_name = "DURATION", help_heading = NODE)]
     pub drain_timeout: Option<String>,
     /// Retention of the build history (recorded rows); 0 records none [default: 400d]
@@ -166,8 +166,8 @@ pub struct Flags {
     /// bucket [default: none]
     #[arg(long, value_name = "NAME", help_heading = CLUSTER)]
     pub zone: Option<String>,
-    /// The machine may be taken away, like a spot instance, so long actions, retries and the shared
-    /// cache prefer others [default: false]
+    /// The machine may be taken away, like a spot instance, so long actions, retries, calls of run
+    /// and the shared cache prefer others [default: false]
     #[arg(long, value_name = "BOOL", help_heading = CLUSTER,
           num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub preemptible: Option<String>,
