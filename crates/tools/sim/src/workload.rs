@@ -111,6 +111,10 @@ impl Plan {
             }
             offer.prefetch = default_prefetch(offer.slots);
             offer.capacity = CAPACITY;
+            if world.seed() & crate::CALLS != 0 {
+                // After a failover, the steps of jobs wait only for such workers.
+                offer.platform = offer.platform.with([bbb_platform::run::RUNNERS]);
+            }
             if host % 2 == 1 && world.seed() & crate::EXTERNAL_WORKERS != 0 {
                 offer.name += "@external";
             }
