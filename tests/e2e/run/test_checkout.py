@@ -65,6 +65,13 @@ async def test_keeps_what_the_command_made_and_undoes_its_edits(checkout: Checko
     assert COLD_START in (await checkout.shell("test ! -e target -a ! -e ~/cached", "--fresh")).stderr
 
 
+async def test_outside_of_ci_no_tag_and_nothing_of_a_deleted_folder_stays(checkout: Checkout) -> None:
+    checkout.write({"package/module": ""})
+    await checkout.shell("git tag of-a-call; touch package/cache made")
+    shutil.rmtree(checkout.folder / "package")
+    assert (await checkout.shell("git tag; git fsck --no-dangling; ls")).stdout == "file\nmade\n"
+
+
 async def test_an_output_that_git_does_not_ignore_is_never_stale(checkout: Checkout) -> None:
     checkout.write({"Makefile": "app: step\n\tcp step app\nstep: file\n\tcp file step\n"})
     await run("make", cwd=checkout.folder)

@@ -3,8 +3,6 @@
 from pathlib import Path
 from uuid import uuid4
 
-import pytest
-
 from lab.call_pages import command
 from lab.runners import OWN_FAILURE, Checkout
 
@@ -53,13 +51,12 @@ async def test_a_ci_whose_jobs_look_alike_must_name_them(checkout: Checkout) -> 
     await checkout.run("true")
 
 
-@pytest.mark.parametrize("flags", [[], ["--fresh"]], ids=["plain", "fresh"])
-async def test_a_step_beside_a_running_one_needs_fresh(checkout: Checkout, flags: list[str]) -> None:
+async def test_a_call_beside_a_running_step_must_be_a_job_of_its_own(checkout: Checkout) -> None:
     checkout.environment["BBB_JOB"] = "1"
-    with checkout.started(*flags, "sh", "-c", "echo begun; sleep 4321") as call:
+    with checkout.started("sh", "-c", "echo begun; sleep 4321") as call:
         await call.line()
-        assert "give --fresh" in (await checkout.run("true", code=OWN_FAILURE)).stderr
-        await checkout.run("--fresh", "true")
+        for flags in ([], ["--fresh"]):
+            assert "another BBB_JOB" in (await checkout.run(*flags, "true", code=OWN_FAILURE)).stderr
         checkout.environment["BBB_JOB"] = "2"
         await checkout.run("true")
 

@@ -120,7 +120,7 @@ pub struct Args {
     /// --max_action_timeout]
     #[arg(long, value_name = "DURATION", value_parser = parse_timeout)]
     timeout: Option<Duration>,
-    /// This step needs no earlier step of its job: start it in a new runner, without any cache
+    /// This step needs no earlier one: start the job again, in a new runner that inherits nothing
     #[arg(long)]
     fresh: bool,
     /// The instance name [default: that of .bazelrc]
@@ -151,7 +151,7 @@ async fn call_and_fetch(args: Args, record: &CallRecord) -> anyhow::Result<i32> 
     let checkout = Checkout::here()?;
     let job = Job::here(&checkout.git_folder);
     record.begin(&checkout.git_folder, checkout.commit.as_deref(), &job);
-    let _running = job.begin_step(args.fresh)?;
+    let _running = job.begin_step()?;
     let environment = Environment::of(&args)?;
     let mut headers = environment.secret_headers()?;
     let server = args.server.clone().or_inferred_for_files()?;
@@ -339,7 +339,7 @@ impl Args {
             );
         }
         let missing = missing.iter().map(|name| {
-            format!("--output={name} was not fetched: the command has left nothing there")
+            format!("--output={name} was not fetched: the command has left nothing there, or a symlink that leads to nothing in its home folder")
         });
         let edited = edited.iter().map(|path| {
             format!(

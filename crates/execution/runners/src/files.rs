@@ -15,7 +15,7 @@ pub(crate) mod sweep;
 pub(crate) mod sync;
 
 use std::{
-    ffi::{CStr, OsStr},
+    ffi::{CStr, CString, OsStr},
     fs::File,
     io::{self, Write},
     os::unix::ffi::OsStrExt as _,
@@ -27,7 +27,10 @@ use bbb_digest::Digest;
 use bbb_platform::run::HOME;
 use bbb_sandbox_api::{OpenFolders, User};
 use bbb_store::Subtree;
-use bbb_worker::parts::{FolderPart, SharedFolder};
+use bbb_worker::{
+    parts::{FolderPart, SharedFolder},
+    untrusted::open_folder,
+};
 
 use self::{
     bundles::Bundles,
@@ -55,7 +58,8 @@ pub(crate) struct RunnerFiles {
 pub(crate) enum Turn {
     /// A later step of a CI job. All changes stay, unless the caller has changed the same file.
     NextStep,
-    /// A later call outside of CI. The sent files are restored, and the others stay.
+    /// A later call outside of CI. The sent files and the repositories are restored, and other files
+    /// stay.
     NextCall,
     /// The first call of a job. The sent files are restored, and only `kept` stays beside them.
     NewJob {
@@ -88,8 +92,16 @@ impl RunnerFiles {
             Turn::NewJob { renews_times: true, .. } => SameFiles::AreRenewed,
             Turn::NextCall | Turn::NewJob { .. } => SameFiles::AreRestored,
         };
-        let (now, restored) = (SystemTime::now(), Vec::new());
-        let mut sync = FileSync { read_blob, open, same_files, now, has_changes: false, restored };
+        let mut sync = FileSync {
+            read_blob,
+            open,
+            same_files,
+            // Python, for one, imports a folder that has nothing but its cache.
+            removes_folders: matches!(turn, Turn::NextCall),
+            now: SystemTime::now(),
+            has_changes: false,
+            restored: Vec::new(),
+        };
         sync.run(&home, tree, &mut self.placed)?;
         self.git.update(&GitUpdate {
             root: &home,
@@ -103,6 +115,7 @@ impl RunnerFiles {
         match turn {
             Turn::NextStep => {}
             Turn::NextCall => {
+                self.sweep_git_folders(&home, open)?;
                 sync.restored.extend(changes::remove_earlier(
                     &home,
                     &self.placed,
@@ -130,6 +143,19 @@ impl RunnerFiles {
     ) -> io::Result<()> {
         let tree = self.bundles.expand(tree, read_blob)?;
         changes::collect(&self.open(FolderPart::Root)?, &mut self.placed, &tree, read_blob, target)
+    }
+
+    /// Removes what commands have added to the repositories, such as a tag or a stash.
+    fn sweep_git_folders(&self, home: &File, open: &OpenFolders) -> io::Result<()> {
+        let mut kept = KeptPaths::default();
+        self.git.paths().for_each(|path| kept.add(&path));
+        for path in self.git.folders() {
+            let folder = open_folder(home, &CString::new(&*path)?)?;
+            let (folder, placed) =
+                folder.zip(self.placed.below(&path)).ok_or(io::ErrorKind::NotFound)?;
+            Sweep { kept: &kept, open }.run(&folder, &Path::new("/").join(path), Some(placed))?;
+        }
+        Ok(())
     }
 
     /// No command can replace a part itself, which is a mount point.

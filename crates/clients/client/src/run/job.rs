@@ -17,14 +17,11 @@ use crate::{age, boot_id, ci_job};
 /// Holds a random number, which tells apart two containers that look the same.
 const CHECKOUT_FILE: &str = "bbb-checkout";
 
-/// Holds a job's id, a space and the id of its latest call.
-const LATEST_CALL_FILE: &str = "bbb-latest-call";
+/// Has a file for each job, with the id of its latest call. A running step of a CI job locks it.
+const JOBS_FOLDER: &str = "bbb-jobs";
 
-/// Has an empty file for each CI job, on which each of its running calls holds a shared lock.
-const LOCKS_FOLDER: &str = "bbb-running";
-
-/// No call runs for so long.
-const MAX_LOCK_AGE: Duration = Duration::from_hours(48);
+/// No CI job pauses for so long.
+const MAX_JOB_AGE: Duration = Duration::from_hours(7 * 24);
 
 pub(crate) struct Job {
     /// A hash.
@@ -48,55 +45,49 @@ impl Job {
 
     /// Refuses a call in CI that could miss the files of an earlier step, or find those of another
     /// job. The call counts as running until the returned file is closed.
-    pub(super) fn begin_step(&self, is_fresh: bool) -> anyhow::Result<Option<File>> {
-        if !self.is_ci {
-            anyhow::ensure!(
-                !ci_job::is_ci(),
-                "no variable tells this CI job from other jobs; set BBB_JOB to a value that only \
-                 this job has, and that all its steps share. Outside of CI, unset CI, and give the \
-                 command --env=CI=true"
-            );
-            return Ok(None);
-        }
+    pub(super) fn begin_step(&self) -> anyhow::Result<Option<File>> {
+        anyhow::ensure!(
+            self.is_ci || !ci_job::is_ci(),
+            "no variable tells this CI job from other jobs; set BBB_JOB to a value that only this \
+             job has, and that all its steps share. Outside of CI, unset CI, and give the command \
+             --env=CI=true"
+        );
         // A read-only git folder, or one without locks, cannot show another call.
-        let Some(file) = self.lock_file() else { return Ok(None) };
-        if !is_fresh && matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            anyhow::bail!(
-                "another call of this job is running, and a job's steps share one runner; wait for \
-                 that call, or give --fresh if this step needs no earlier one"
-            );
-        }
-        // This replaces the exclusive lock, so others wait only for a moment.
-        Ok(file.lock_shared().is_ok().then_some(file))
+        let Some(file) = self.open_file().filter(|_| self.is_ci) else { return Ok(None) };
+        anyhow::ensure!(
+            !matches!(file.try_lock(), Err(TryLockError::WouldBlock)),
+            "another call of this job is running, and a job's steps share one runner; wait for that \
+             call, or make this one a job of its own with another BBB_JOB"
+        );
+        Ok(Some(file))
     }
 
-    fn lock_file(&self) -> Option<File> {
-        let folder = self.git_folder.join(LOCKS_FOLDER);
+    /// Also removes the files of old jobs.
+    fn open_file(&self) -> Option<File> {
+        let folder = self.git_folder.join(JOBS_FOLDER);
         fs::create_dir_all(&folder).ok()?;
-        // Truncation renews the time. NFS grants a shared lock only on a file that is open to read.
-        let mut options = File::options();
-        options.read(true).write(true).create(true).truncate(true);
-        let file = options.open(folder.join(&self.id)).ok()?;
         for path in fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()) {
-            if age(&path).is_some_and(|age| age > MAX_LOCK_AGE) {
+            if age(&path).is_some_and(|age| age > MAX_JOB_AGE) {
                 let _absent = fs::remove_file(path);
             }
         }
-        Some(file)
+        File::options().append(true).create(true).open(self.path()).ok()
+    }
+
+    fn path(&self) -> PathBuf {
+        self.git_folder.join(JOBS_FOLDER).join(&self.id)
     }
 
     /// The id of the job's latest call from this checkout whose command has started.
     pub(crate) fn previous_call(&self) -> Option<String> {
-        let text = fs::read_to_string(self.git_folder.join(LATEST_CALL_FILE)).ok()?;
-        Some(text.strip_prefix(&self.id)?.strip_prefix(' ')?.to_owned())
+        fs::read_to_string(self.path()).ok().filter(|id| !id.is_empty())
     }
 
     /// Makes `call` the next one's [`Self::previous_call`]. In a read-only git folder, the next
     /// call counts as the job's first.
     pub(super) fn remember(&self, call: &str) {
-        let text = format!("{} {call}", self.id);
-        let _read_only =
-            state_file::replace(&self.git_folder.join(LATEST_CALL_FILE), text.as_bytes());
+        // The file is written in place, because it carries the lock.
+        let _read_only = fs::write(self.path(), call);
     }
 }
 
@@ -141,7 +132,10 @@ mod tests {
     fn only_the_same_job_has_a_previous_call() {
         let folder = tempfile::tempdir().unwrap();
         let job = |id: &str| Job { id: id.into(), ..Job::here(folder.path()) };
-        job("12").remember("call");
+        for (id, call) in [("12", "call"), ("13", "other")] {
+            job(id).open_file().unwrap();
+            job(id).remember(call);
+        }
         assert_eq!(job("12").previous_call().as_deref(), Some("call"));
         assert_eq!(job("1").previous_call(), None);
     }

@@ -97,6 +97,11 @@ impl GitFiles {
         Ok(())
     }
 
+    /// The git folders, relative to the exec root.
+    pub(super) fn folders(&self) -> impl Iterator<Item = String> {
+        self.0.keys().map(|path| format!("{path}/.git"))
+    }
+
     /// The files that were added, relative to the exec root.
     pub(super) fn paths(&self) -> impl Iterator<Item = PathBuf> {
         self.0.iter().flat_map(|(path, additions)| {
@@ -285,9 +290,8 @@ impl Additions {
 
 impl<'a> GitUpdate<'a> {
     fn find(&self, path: &str) -> Option<(&'a Subtree, &'a PlacedFolder)> {
-        path.split('/').try_fold((self.tree, self.placed), |(tree, placed), name| {
-            Some((&**tree.child(name)?, placed.folders.get(&CString::new(name).ok()?)?))
-        })
+        let tree = path.split('/').try_fold(self.tree, |tree, name| Some(&**tree.child(name)?));
+        tree.zip(self.placed.below(path))
     }
 
     /// The sent files of `repository` that are not untracked, without those of its submodules.

@@ -68,6 +68,8 @@ pub(super) struct FileSync<'a> {
     pub(super) read_blob: &'a ReadBlob<'a>,
     pub(super) open: &'a OpenFolders,
     pub(super) same_files: SameFiles,
+    /// Whether a folder that the caller no longer sends goes with all that commands have put there.
+    pub(super) removes_folders: bool,
     pub(super) now: SystemTime,
     pub(super) has_changes: bool,
     /// The files that the caller sends as before, and that a command had written or removed.
@@ -198,14 +200,14 @@ impl FileSync<'_> {
         Ok(FileStamp::of(&rustix::fs::fstat(&file)?))
     }
 
-    /// Removes what the caller no longer sends. A folder stays if a command has put files there.
+    /// Removes what the caller no longer sends.
     fn remove_unsent(&mut self, at: &File, unsent: PlacedFolder) -> io::Result<()> {
-        self.has_changes |= !unsent.files.is_empty();
+        self.has_changes |= !unsent.files.is_empty() || !unsent.folders.is_empty();
         unsent.files.keys().try_for_each(|name| clear(at, name))?;
         for (name, inner) in unsent.folders {
             match open_folder(at, &name)? {
                 // Git fails in a folder that has only a part of a repository.
-                Some(folder) if *name != *c".git" => {
+                Some(folder) if *name != *c".git" && !self.removes_folders => {
                     reset_mode(&folder)?;
                     self.remove_unsent(&folder, inner)?;
                     remove_if_unused(at, &name, &folder, self.open)?;
@@ -218,6 +220,11 @@ impl FileSync<'_> {
 }
 
 impl PlacedFolder {
+    /// The folder at a relative path.
+    pub(super) fn below(&self, path: &str) -> Option<&Self> {
+        path.split('/').try_fold(self, |placed, name| placed.folders.get(&CString::new(name).ok()?))
+    }
+
     /// Adds each declared time, and whether its file is new. Afterwards no file is.
     fn take_declared_times(&mut self, times: &mut Vec<(SystemTime, bool)>) {
         for file in self.files.values_mut().flatten() {
