@@ -102,11 +102,11 @@ def notices(call: Finished) -> str:
     return re.sub(r"buildbuildbuild: this call is \S+\n", "", call.stderr)
 
 
-async def until_no_runner_is_held(node: Node) -> None:
+async def until_no_runner_is_held(node: Node, timeout_s: float = 60) -> None:
     async def are_free() -> bool:
         return not any(it["held"] or it["busy"] for it in json.loads((await node.get("/status.json"))[1])["runners"])
 
-    await wait_until("no runner is held", are_free, 60)
+    await wait_until("no runner is held", are_free, timeout_s)
 
 
 async def until_spares(node: Node, count: int, timeout_s: float = 60) -> None:

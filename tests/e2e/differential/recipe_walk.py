@@ -100,7 +100,8 @@ class Walk:
     async def compare(self, caller: str, change: str, passes: bool) -> None:
         expected = await self.on_new_machine()
         assert (expected.code == 0) == passes, f"a new machine, after {change}:\n{expected.output}"
-        await until_no_runner_is_held(self.nodes[0])
+        # This also waits for spares that are being warmed.
+        await until_no_runner_is_held(self.nodes[0], 600)
         # Each way has a repository of its own, and so its own saves and runners.
         for repository, keeping in {"kept": self.recipe.keeping or [self.project.other_keep], "plain": []}.items():
             self.jobs += 1
