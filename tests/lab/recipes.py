@@ -5,8 +5,10 @@ import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from .cluster import Cluster
 from .manual import blocks
-from .runners import show, show_bazel
+from .node import Node
+from .runners import SHORT_HOLD, show, show_bazel
 from .settings import CLIENTS
 
 PAGE = "docs/how-to/move-a-ci-job.md"
@@ -55,6 +57,13 @@ class Toolchain:
     @property
     def flags(self) -> list[str]:
         return [f"--env={name}={value}" for name, value in self.variables.items()]
+
+
+async def add_node_with_short_hold(cluster: Cluster, slots: int, *flags: str) -> Node:
+    """The node has no bucket, because the short hold also shortens a bucket's timeouts, which the upload of a save can exceed."""
+    cluster.flags = [flag for flag in cluster.flags if flag.startswith("--memory=")]
+    cluster.environment |= SHORT_HOLD
+    return await cluster.add_node(slots, *flags)
 
 
 def show_toolchain(name: str, tools: Path) -> Toolchain:

@@ -9,8 +9,8 @@ from pathlib import Path
 from lab.cluster import Cluster
 from lab.node import Node
 from lab.processes import Finished, run
-from lab.recipes import Recipe, Toolchain, show_toolchain
-from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held, until_saved, until_spares
+from lab.recipes import Recipe, Toolchain, add_node_with_short_hold, show_toolchain
+from lab.runners import COLD_START, Checkout, until_no_runner_is_held, until_saved, until_spares
 
 from .programs import PARTS
 from .recipe_projects import PROJECTS, Project
@@ -38,8 +38,7 @@ class Walk:
     project: Project
     recipe: Recipe
     toolchain: Toolchain
-    cluster: Cluster
-    nodes: list[Node]
+    node: Node
     origin: Checkout
     work: Path
     rounds: int = 0
@@ -54,12 +53,10 @@ class Walk:
         toolchain.settings |= project.variables
         tokens = "".join(f'"{caller}" = "{hashlib.sha256(f"bbb_{caller}".encode()).hexdigest()}"\n' for caller in ["main", *PULL_REQUESTS])
         (work / "policy.toml").write_text(f"[tokens]\n{tokens}{RULES}")
-        cluster.flags += [f"--sandbox_folder={gates}", f"--policy={work}/policy.toml"]
-        cluster.environment |= SHORT_HOLD
-        nodes = await cluster.add_nodes(2, 2)
-        origin = Checkout(work / "origin", nodes[0].url, project.first_files())
+        node = await add_node_with_short_hold(cluster, 2, f"--sandbox_folder={gates}", f"--policy={work}/policy.toml")
+        origin = Checkout(work / "origin", node.url, project.first_files())
         await run("sh", "-ec", project.lock, cwd=origin.folder, env=toolchain.variables | {"HOME": str(work / "author")})
-        return Walk(project, Recipe.of(name), toolchain, cluster, nodes, origin, work)
+        return Walk(project, Recipe.of(name), toolchain, node, origin, work)
 
     async def round(self, fault: str, restarts: bool) -> None:
         """Main saves an edit. A pull request then has the fault, mends it, and has it again.
@@ -72,10 +69,10 @@ class Walk:
         self.origin.commit()
         await self.compare("main", "an edit", passes=True)
         if restarts:
-            await self.cluster.stop_all()
-            await self.cluster.start(self.nodes)
+            await self.node.stop()
+            await self.node.start()
         else:
-            await until_spares(self.nodes[0], 1, 600)
+            await until_spares(self.node, 1, 600)
 
         caller = PULL_REQUESTS[self.rounds]
         self.origin.git("switch", "--quiet", "-c", caller)
@@ -101,7 +98,7 @@ class Walk:
         expected = await self.on_new_machine()
         assert (expected.code == 0) == passes, f"a new machine, after {change}:\n{expected.output}"
         # This also waits for spares that are being warmed.
-        await until_no_runner_is_held(self.nodes[0], 600)
+        await until_no_runner_is_held(self.node, 600)
         # Each way has a repository of its own, and so its own saves and runners.
         for repository, keeping in {"kept": self.recipe.keeping or [self.project.other_keep], "plain": []}.items():
             self.jobs += 1

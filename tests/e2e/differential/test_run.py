@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
-from lab.complaints import BUCKET_FAILS, NODE_IS_LOST
+from lab.complaints import NODE_IS_LOST
 from lab.processes import run
 from lab.recipes import RECIPE_TOOLS
 from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held
@@ -163,8 +163,6 @@ async def test_two_jobs_at_once_give_the_verdicts_of_fresh_clones(cluster: Clust
     assert (verdicts, cold_starts) == ({True, False}, 2)
 
 
-# The short hold also shortens the bucket's timeouts, which the upload of a save can exceed.
-@pytest.mark.warns(BUCKET_FAILS)
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.tools(*tools)) for name, tools in RECIPE_TOOLS.items()])
 async def test_a_recipe_gives_the_verdicts_of_fresh_clones(cluster: Cluster, work: Path, gates: Path, seed: int, name: str) -> None:

@@ -10,8 +10,8 @@ import pytest
 from lab.cluster import Cluster
 from lab.node import Node
 from lab.processes import Finished, run
-from lab.recipes import Recipe, Toolchain, show_toolchain
-from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held, until_saved
+from lab.recipes import Recipe, Toolchain, add_node_with_short_hold, show_toolchain
+from lab.runners import COLD_START, Checkout, until_no_runner_is_held, until_saved
 
 from .stores import DOWNLOAD, SERVER, STORES, Store
 
@@ -64,8 +64,7 @@ async def jobs(cluster: Cluster, work: Path, gates: Path, name: str) -> Jobs:
     store = STORES[name]
     toolchain = show_toolchain(name, gates)
     toolchain.settings |= store.settings
-    cluster.environment |= SHORT_HOLD
-    node = await cluster.add_node(1, f"--sandbox_folder={gates}")
+    node = await add_node_with_short_hold(cluster, 1, f"--sandbox_folder={gates}")
     origin = Checkout(work / "origin", node.url, {"serve.py": SERVER, ".gitignore": "/target\n/node_modules\n"})
     for path, content in store.files.items():
         (origin.folder / path).parent.mkdir(parents=True, exist_ok=True)
