@@ -159,7 +159,8 @@ def show_bazel(tools: Path) -> None:
     # The Bazel of conda-forge comes unpacked, and must be able to write there. Its helpers find their libraries by a relative path.
     if unpacked := startup.pop("--install_base", None):
         unpack = f'mkdir -p "${{base%/*}}"; ln -s {bazel}/lib "$HOME/.cache/bazel/lib"; cp -a {shlex.quote(unpacked)} "$base"'
-        script += ["base=$HOME/.cache/bazel/share/bazel/install/copy", f'[ -d "$base" ] || {{ {unpack}; }}', 'set -- --install_base="$base" "$@"']
+        script += ["base=$HOME/.cache/bazel/share/bazel/install/copy", f'[ -d "$base" ] || {{ {unpack}; }}']
+        script.append('set -- --install_base="$base" "$@"')
     flags += [f"{name}={value}" for name, value in startup.items()]
     script.append(f'LD_LIBRARY_PATH={bazel}/lib exec {shlex.join([f"{bazel}/bazel", *flags])} "$@"')
     (tools / "bin").mkdir(exist_ok=True)

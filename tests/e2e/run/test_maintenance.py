@@ -92,6 +92,7 @@ async def test_a_stopping_worker_serves_its_ci_job_and_takes_no_other(
 ) -> None:
     cluster.environment |= WAITS_FOR_JOBS
     cluster.flags.append(f"--policy={policy}")
+    stopping: Node
     if kind == "external worker":
         node = await cluster.add_node(0)
         stopping = await cluster.add_external_worker(node.port, 1, "bbb_worker", flags(gates), **WAITS_FOR_JOBS)

@@ -2,7 +2,8 @@
 //!
 //! The node to which a worker reports a save adds its call to a list in the bucket or in
 //! `--cache_dir`. The leader reads that list, and sends the workers one call for each spare that
-//! they lack. The list is only a hint, because a worker checks that the latest save is of that call.
+//! they lack. The list is only a hint, because a worker checks that the latest save is of that
+//! call.
 
 mod list;
 

@@ -58,8 +58,8 @@ pub(crate) struct RunnerFiles {
 pub(crate) enum Turn {
     /// A later step of a CI job. All changes stay, unless the caller has changed the same file.
     NextStep,
-    /// A later call outside of CI. The sent files and the repositories are restored, and other files
-    /// stay.
+    /// A later call outside of CI. The sent files and the repositories are restored, and other
+    /// files stay.
     NextCall,
     /// The first call of a job. The sent files are restored, and only `kept` stays beside them.
     NewJob {

@@ -33,7 +33,7 @@ const USER_CACHE: Place = ("XDG_CACHE_HOME", ".cache");
 /// are left out, because a job may have patched those.
 const DOWNLOADS: [(Place, &[&str]); 5] = [
     (("CARGO_HOME", ".cargo"), &["registry/cache", "registry/index"]),
-    (("GOPATH", "go"), &["pkg/mod/cache/download", "pkg/sumdb"]),
+    (("GOPATH", "go"), &["pkg/mod/cache/download"]),
     (("GOMODCACHE", "go/pkg/mod"), &["cache/download"]),
     (("npm_config_cache", ".npm"), &["_cacache"]),
     (("PNPM_HOME", ".local/share/pnpm"), &["store"]),

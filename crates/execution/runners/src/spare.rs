@@ -62,13 +62,19 @@ impl Call {
         self.options.kept_paths.clone_from(&save.description.kept_paths);
         self.options.stdin_log = None;
         let (mut entry, _nothing) = self.runners.pool.take(self.wanted())?;
-        let mut busy =
-            self.start_runner(Some(&save)).await.map_err(|error| refused(error.cause()))?;
-        tokio::select! {
+        let starting = async {
+            let busy = self.start_runner(Some(&save)).await;
+            let busy = busy.map_err(|error| refused(error.cause()))?;
+            self.report.wait_for_slot().await;
+            Ok::<_, Error>(busy)
+        };
+        // Writing a large save takes long, and must delay neither a job nor the worker's stop.
+        let mut busy = tokio::select! {
             biased;
             () = sender.closed() => return Err(refused("the call was cancelled".into())),
-            () = self.report.wait_for_slot() => self.report.progress(Progress::Running),
-        }
+            busy = starting => busy?,
+        };
+        self.report.progress(Progress::Running);
         let mut exit = Exit { status: Status::Exited(0), ..killed(SystemTime::now()) };
         if self.options.warm_command.is_some() {
             exit = self.warm((&mut entry, &mut busy), sender).await?;

@@ -113,8 +113,8 @@ impl Default for Owner {
 }
 
 impl CallGrant {
-    /// Whether the call prepares a [spare](Owner::Spare). Its action is that of the call which has made
-    /// the save, and that action's command must not run.
+    /// Whether the call prepares a [spare](Owner::Spare). Its action is that of the call which
+    /// has made the save, and that action's command must not run.
     pub fn is_spare(&self) -> bool {
         self.owner == Owner::Spare
     }

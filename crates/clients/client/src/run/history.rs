@@ -108,8 +108,8 @@ impl<'a> History<'a> {
         self.plan.abbreviation
     }
 
-    /// Has a partial clone fetch what git needs to compare `HEAD` with each snapshot: the trees, and
-    /// the blobs that differ. A sparse checkout fetches only the blobs in its folders. Returns
+    /// Has a partial clone fetch what git needs to compare `HEAD` with each snapshot: the trees
+    /// and the blobs that differ. A sparse checkout fetches only the blobs in its folders. Returns
     /// whether that has worked.
     pub(super) fn fetch_changes(&self) -> bool {
         let Some(head) = &self.checkout.commit else { return false };

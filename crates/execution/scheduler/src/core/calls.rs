@@ -146,8 +146,8 @@ impl Core {
         })
     }
 
-    /// Prefers a regular worker, because a job fails when its worker is taken away. Then prefers one
-    /// with an idle runner that the call can take over, and then the least busy one. A reserved
+    /// Prefers a regular worker, because a job fails when its worker is taken away. Then prefers
+    /// one with an idle runner that the call can take over, and then the least busy one. A reserved
     /// place comes last.
     fn worker_for_call(&self, seq: OperationSeq) -> Option<WorkerId> {
         let grant = self.grant_of(seq).or_bug()?;
