@@ -208,7 +208,7 @@ impl Call {
             && self.readable_saves().await.is_ok_and(|saves| saves.iter().all(is_other))
     }
 
-    /// Kept folders only grow, so whoever may save starts from nothing regularly. Only a job's last
+    /// Kept folders only grow, so callers who may save start cold regularly. Only a job's last
     /// call may name `--save`, so each CI job counts as one that saves.
     pub(crate) async fn must_renew(&self, begun_ms: u64) -> bool {
         (self.options.saves || self.options.is_of_ci)

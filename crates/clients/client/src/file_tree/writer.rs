@@ -259,8 +259,8 @@ fn set_attributes(path: &Path, mode: Option<u32>, modified: Option<SystemTime>) 
     mode.map_or(Ok(()), |mode| fs::set_permissions(path, Permissions::from_mode(mode)))
 }
 
-/// The permission bits of `mode`, changed as git changes them: whoever may read a program may run
-/// it.
+/// The permission bits of `mode`, changed as git changes them: a program is executable for each of
+/// its readers.
 pub(crate) const fn with_executable_bits(mode: u32, is_executable: bool) -> u32 {
     let mode = mode & 0o777;
     match (mode & 0o100 != 0, is_executable) {
