@@ -125,7 +125,7 @@ genrule(name = "keeps", outs = ["kept"], cmd = "echo $$FRUIT >$@")
     checkout.environment |= {"BBB_TOKEN": "bbb_ci", "FRUIT": SECRET}
     flags = f"--spawn_strategy={strategy} --keep_going --test_output=errors --test_env=FRUIT --action_env=FRUIT --test_arg=$FRUIT"
     unchanged = 'grep -q "saw $FRUIT" "$(bazel info bazel-testlogs)/tells/test.log"'
-    script = f"bazel test {flags} --build_metadata=NOTE=$FRUIT //:tells //:fails || {unchanged}; : {SECRET}; exit 7"
+    script = f"bazel test {flags} --build_metadata=NOTE=$FRUIT //:tells //:fails || {unchanged}; exit 7"
     call = id_of(await checkout.shell(script, "--secret=FRUIT", code=7))
 
     report = (await command(checkout, "report")).stdout
