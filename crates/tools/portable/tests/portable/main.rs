@@ -140,7 +140,7 @@ fn setup_checks_its_flags_and_the_workspace_before_it_calls_the_node() {
 fn help_names_this_binary() {
     for (line, usage) in [
         ("--help", "Usage: bbb <COMMAND>\n"),
-        ("log --help", "Usage: bbb log [OPTIONS] <BUILD|NAME> [TARGET]\n"),
+        ("log --help", "Usage: bbb log [OPTIONS] [BUILD|NAME] [TARGET]\n"),
         ("distrust --help", "Usage: bbb distrust [OPTIONS] [BEFORE]\n"),
     ] {
         let (code, stdout, _) = bbb(line);
