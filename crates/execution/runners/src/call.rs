@@ -27,7 +27,7 @@ use crate::{
     Runners,
     command::{CommandEnd, NoEnd},
     files::{
-        changes::{self, ChangesTarget},
+        changes::{self, ReturnFolder},
         outputs,
     },
     kept::KeptPaths,
@@ -206,11 +206,11 @@ impl Call {
         blocking_io("collect the changes for --apply", copy).await
     }
 
-    fn target(&self, busy: &BusyRunner) -> ChangesTarget {
+    fn target(&self, busy: &BusyRunner) -> ReturnFolder {
         let (ExecRoot::Plain(root) | ExecRoot::Overlay { upper: root, .. }) =
             self.prepared.root.clone();
         let _folder = Arc::clone(&self.prepared.folder);
-        ChangesTarget { root, max_bytes: busy.monitored.allowed_bytes(), _folder }
+        ReturnFolder { root, max_bytes: busy.monitored.allowed_bytes(), _folder }
     }
 
     /// Returns a function that writes one of the call's inputs, and blocks.

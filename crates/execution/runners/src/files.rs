@@ -34,7 +34,7 @@ use bbb_worker::{
 
 use self::{
     bundles::Bundles,
-    changes::ChangesTarget,
+    changes::ReturnFolder,
     git::{GitFiles, GitUpdate},
     sweep::Sweep,
     sync::{FileSync, PlacedFolder, SameFiles},
@@ -139,7 +139,7 @@ impl RunnerFiles {
         &mut self,
         tree: &Subtree,
         read_blob: &ReadBlob<'_>,
-        target: &ChangesTarget,
+        target: &ReturnFolder,
     ) -> io::Result<()> {
         let tree = self.bundles.expand(tree, read_blob)?;
         changes::collect(&self.open(FolderPart::Root)?, &mut self.placed, &tree, read_blob, target)

@@ -48,7 +48,10 @@ pub mod parts {
             parts::FolderPart,
             scratch::{BLOCK_BYTES, DiskExcess, MonitoredAction, measure},
         },
-        outcome::upload::OutputBlobs,
+        outcome::{
+            collect::OutputNode,
+            upload::{OutputBlobs, add_directory},
+        },
         run::{
             SANDBOX_GRACE,
             idle_memory::{IdlePool, Need, PoolUsage, Worth},

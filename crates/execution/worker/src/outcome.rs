@@ -13,7 +13,7 @@
 //! 5. An exec root that is kept for debugging or goes back to the pool moves away last, because the
 //!    outputs are read from it.
 
-mod collect;
+pub(crate) mod collect;
 mod facts;
 pub(crate) mod kept_roots;
 mod reports;

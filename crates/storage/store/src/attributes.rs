@@ -10,10 +10,12 @@ use std::{
     fs::{File, Metadata, Permissions},
     io,
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    path::Path,
     time::{Duration, SystemTime},
 };
 
 use prost::Message as _;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, utimensat};
 
 /// No encoded item is larger.
 pub const MAX_ITEM_BYTES: u64 = 64;
@@ -92,6 +94,14 @@ pub fn decode(blob: &[u8], count: usize) -> Option<Vec<Attributes>> {
             .then_some(Attributes { mode_and_mtime, hard_link })
     };
     items.into_iter().enumerate().map(parse).collect()
+}
+
+/// Sets the mtime of `path`, and of a symlink itself.
+pub fn set_modified(path: &Path, modified: SystemTime) -> io::Result<()> {
+    let last_modification = Timespec::try_from(since_epoch(modified)).map_err(io::Error::other)?;
+    let last_access = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
+    let times = Timestamps { last_access, last_modification };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 /// Zero for a time before 1970.

@@ -28,13 +28,13 @@ pub(super) fn move_before_checkout(
     directory: &Path,
 ) {
     let mut limit = SystemTime::now();
+    // A tracked file that the entry replaces would push each further restore back.
+    let restored = HashSet::from_iter(contents.keys().filter_map(|path| locations.of(path)));
     let roots = [Path::new("."), directory].into_iter().filter_map(checkout_around);
     for root in BTreeSet::from_iter(roots) {
-        // A tracked file that the entry replaces would push each further restore back.
-        let restored = HashSet::from_iter(contents.keys().filter_map(|path| locations.of(path)));
         if let Some(oldest) = oldest_source(&root, &restored) {
             // The make of macOS compares whole seconds.
-            let since_epoch = oldest.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+            let since_epoch = bbb_store::attributes::since_epoch(oldest);
             limit = limit.min(SystemTime::UNIX_EPOCH + Duration::from_secs(since_epoch.as_secs()));
         }
     }

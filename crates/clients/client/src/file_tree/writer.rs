@@ -18,7 +18,6 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::Digest;
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 use tempfile::TempDir;
 
 use super::{EntryKind, Tree, TreeEntry};
@@ -250,11 +249,7 @@ fn update_attributes(path: &Path, mode: u32, modified: Option<SystemTime>) -> an
 /// Give no `mode` for a symlink, whose target would get it.
 fn set_attributes(path: &Path, mode: Option<u32>, modified: Option<SystemTime>) -> io::Result<()> {
     if let Some(modified) = modified {
-        let since_epoch = modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let time = Timespec::try_from(since_epoch).map_err(io::Error::other)?;
-        let last_access = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT };
-        let times = Timestamps { last_access, last_modification: time };
-        utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        bbb_store::attributes::set_modified(path, modified)?;
     }
     mode.map_or(Ok(()), |mode| fs::set_permissions(path, Permissions::from_mode(mode)))
 }

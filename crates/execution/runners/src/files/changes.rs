@@ -34,8 +34,8 @@ const MAX_RULES_BYTES: u64 = 1 << 20;
 /// Bazel's symlinks begin with this. They lead to the runner's own folders.
 const BAZEL_LINK_PREFIX: &str = "bazel-";
 
-/// Where the changes go, and how much space they may take.
-pub(crate) struct ChangesTarget {
+/// Where the files for the caller go, and how much space they may take.
+pub(crate) struct ReturnFolder {
     /// The exec root of the call, in which no command has run.
     pub(crate) root: PathBuf,
     pub(crate) max_bytes: u64,
@@ -102,7 +102,7 @@ pub(super) fn collect(
     placed: &mut PlacedFolder,
     tree: &Subtree,
     read_blob: &ReadBlob<'_>,
-    target: &ChangesTarget,
+    target: &ReturnFolder,
 ) -> io::Result<()> {
     let [list, content_folder] =
         [CHANGES_FILE, CHANGED_CONTENT_FOLDER].map(|it| target.root.join(it));

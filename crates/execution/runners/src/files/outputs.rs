@@ -11,12 +11,12 @@ use rustix::{
     io::Errno,
 };
 
-use super::changes::ChangesTarget;
+use super::changes::ReturnFolder;
 
 const MAX_OPEN_TRIES: usize = 100;
 
 /// The paths may lead through symlinks such as `bazel-bin`, but not out of the runner's `folder`.
-pub(crate) fn copy(folder: &Path, command: &Command, target: &ChangesTarget) -> io::Result<()> {
+pub(crate) fn copy(folder: &Path, command: &Command, target: &ReturnFolder) -> io::Result<()> {
     let (top, mut left_bytes) = (File::open(folder)?, target.max_bytes);
     let mut copied = BTreeSet::new();
     for path in BTreeSet::from_iter(command.outputs.iter().map(|output| &output.path)) {

@@ -20,7 +20,6 @@ use bbb_worker::{
     parts::{FolderPart, SharedFolder, blocking_io},
 };
 use futures::{StreamExt as _, TryStreamExt as _};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use tokio::{runtime::Handle, sync::Semaphore};
 
 use super::{MAX_ITEMS, PARTS, Save, SaveSize};
@@ -209,10 +208,7 @@ impl Item {
             Kind::Folder => self.attributes.apply(&File::open(path)?),
             Kind::Symlink(target) => {
                 symlink(target, &path)?;
-                let time = Timespec::try_from(attributes::since_epoch(self.attributes.modified));
-                let time = time.map_err(io::Error::other)?;
-                let times = Timestamps { last_access: time, last_modification: time };
-                Ok(rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+                attributes::set_modified(&path, self.attributes.modified)
             }
         }
     }

@@ -11,10 +11,10 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_reapi::{Directory, DirectoryNode, FileName, FileNode, SymlinkNode, TreeBuilder};
+use bbb_reapi::{FileName, NodeProperties, TreeBuilder};
 use bbb_store::{HashedFile, attributes};
 use bbb_worker::{
-    parts::{FolderPart, OutputBlobs, SharedFolder},
+    parts::{FolderPart, OutputBlobs, OutputNode, SharedFolder, add_directory},
     untrusted::{deeper, names, open_at},
 };
 use bytes::Bytes;
@@ -31,27 +31,29 @@ use crate::{
 
 /// A save that has not been hashed.
 pub(super) struct Snapshot {
-    /// Has a copy of each file, under the number of its item.
+    /// Has a copy of each file, under its index.
     pub(super) folder: SharedFolder,
     pub(super) size: SaveSize,
     /// Those of the paths that the job has named at which it has made nothing.
     pub(super) absent: BTreeSet<PathBuf>,
     /// The metadata of all items, in the order of their paths.
     items: Vec<Metadata>,
+    copies: Vec<PathBuf>,
     parts: Entries,
 }
 
-type Entries = Vec<(FileName, Node)>;
-
-enum Node {
-    File { copy: PathBuf, is_executable: bool },
-    Symlink(String),
-    Folder(Entries),
-}
+type Entries = Vec<(FileName, OutputNode)>;
 
 impl Snapshot {
     pub(super) fn new(folder: SharedFolder, size: SaveSize, named: BTreeSet<PathBuf>) -> Self {
-        Self { folder, size, absent: named, items: Vec::new(), parts: Vec::new() }
+        Self {
+            folder,
+            size,
+            absent: named,
+            items: Vec::new(),
+            copies: Vec::new(),
+            parts: Vec::new(),
+        }
     }
 
     /// Copies what is `kept`, without the sent files and their repositories.
@@ -63,8 +65,8 @@ impl Snapshot {
             self.items.push(top.metadata()?);
             let placed = (part == FolderPart::Root).then_some(&files.placed);
             let entries = self.entries(&top, path.as_ref(), placed, kept)?;
-            self.parts
-                .push((FileName::new(name).map_err(io::Error::other)?, Node::Folder(entries)));
+            let part = OutputNode::Directory { entries, properties: NodeProperties::default() };
+            self.parts.push((FileName::new(name).map_err(io::Error::other)?, part));
         }
         Ok(self)
     }
@@ -72,7 +74,14 @@ impl Snapshot {
     /// Returns the digests of the tree and of the attributes, and all blobs.
     pub(super) fn hash(&self) -> io::Result<([Digest; 2], OutputBlobs)> {
         let (mut tree, mut blobs) = (TreeBuilder::default(), OutputBlobs::default());
-        let root = add_folder(&self.parts, &mut tree, &mut blobs)?;
+        let mut digests = Vec::new();
+        for copy in &self.copies {
+            let file = HashedFile::hash(Function::Sha256, copy)?;
+            digests.push(file.digest());
+            blobs.add(file.digest(), file);
+        }
+        let properties = NodeProperties::default();
+        let root = add_directory(&mut tree, Function::Sha256, &self.parts, properties, &digests);
         for (digest, directory) in tree.directories() {
             blobs.add(digest, Bytes::copy_from_slice(directory));
         }
@@ -111,7 +120,7 @@ impl Snapshot {
         path: &Path,
         placed: Option<&PlacedFolder>,
         kept: &KeptPaths,
-    ) -> io::Result<Option<Node>> {
+    ) -> io::Result<Option<OutputNode>> {
         let fate = kept.fate(path);
         if fate == Fate::Removed {
             return Ok(None);
@@ -132,51 +141,28 @@ impl Snapshot {
         }
         self.size.add(if metadata.is_file() { metadata.len() } else { 0 })?;
         self.items.push(metadata.clone());
+        let properties = NodeProperties::default();
         if metadata.is_symlink() {
             let target = rustix::fs::readlinkat(at, name, Vec::new())?;
-            return Ok(Some(Node::Symlink(text(&target, path)?.to_owned())));
+            let target = text(&target, path)?.to_owned();
+            return Ok(Some(OutputNode::Symlink { target, properties }));
         }
         if metadata.is_file() {
-            let copy = self.folder.part(FolderPart::Root).join(self.items.len().to_string());
+            let index = self.copies.len();
+            let copy = self.folder.part(FolderPart::Root).join(index.to_string());
             // This makes a reflink where the file system has them.
             io::copy(&mut source.take(metadata.len()), &mut File::create_new(&copy)?)?;
             let is_executable = metadata.mode() & 0o100 != 0;
-            return Ok(Some(Node::File { copy, is_executable }));
+            self.copies.push(copy);
+            return Ok(Some(OutputNode::File { index, is_executable, properties }));
         }
         let entries = self.entries(&source, path, placed, kept)?;
         if fate == Fate::AboveKept && entries.is_empty() {
             self.items.pop();
             return Ok(None);
         }
-        Ok(Some(Node::Folder(entries)))
+        Ok(Some(OutputNode::Directory { entries, properties }))
     }
-}
-
-fn add_folder(
-    entries: &Entries,
-    tree: &mut TreeBuilder,
-    blobs: &mut OutputBlobs,
-) -> io::Result<Digest> {
-    let mut directory = Directory::default();
-    for (name, node) in entries {
-        let (name, properties) = (name.clone(), Default::default());
-        match node {
-            &Node::File { ref copy, is_executable } => {
-                let file = HashedFile::hash(Function::Sha256, copy)?;
-                let (digest, is_tool) = (file.digest(), false);
-                directory.files.push(FileNode { name, digest, is_executable, is_tool, properties });
-                blobs.add(digest, file);
-            }
-            Node::Symlink(target) => {
-                directory.symlinks.push(SymlinkNode { name, target: target.clone(), properties });
-            }
-            Node::Folder(entries) => {
-                let digest = add_folder(entries, tree, blobs)?;
-                directory.directories.push(DirectoryNode { name, digest });
-            }
-        }
-    }
-    Ok(tree.add(Function::Sha256, directory))
 }
 
 fn text<'a>(name: &'a CStr, path: &Path) -> io::Result<&'a str> {

@@ -14,8 +14,8 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_reapi::{
-    Directory, DirectoryNode, FileNode, OutputDirectoryFormat, SymlinkNode, ToProto as _,
-    TreeBuilder, proto::reapi,
+    Directory, DirectoryNode, FileName, FileNode, NodeProperties, OutputDirectoryFormat,
+    SymlinkNode, ToProto as _, TreeBuilder, proto::reapi,
 };
 use bbb_store::{HashedFile, Source, SourceContent, Stores, TransferPlan};
 use bbb_sync::lock;
@@ -242,12 +242,11 @@ pub(crate) fn assemble(
                 };
                 add_symlink(&mut result, output, symlink);
             }
-            OutputNode::Directory { .. } => {
+            OutputNode::Directory { entries, properties } => {
                 let mut builder = TreeBuilder::default();
-                if let Some(root) = add_directory(&mut builder, function, found, digests) {
-                    let directory = output_directory(blobs, function, format, &builder, root);
-                    result.output_directories.push(reapi::OutputDirectory { path, ..directory });
-                }
+                let root = add_directory(&mut builder, function, entries, *properties, digests);
+                let directory = output_directory(blobs, function, format, &builder, root);
+                result.output_directories.push(reapi::OutputDirectory { path, ..directory });
             }
         }
     }
@@ -278,15 +277,15 @@ fn add_symlink(
     }
 }
 
-/// Adds a directory recursively. `collect` has bounded its depth.
-fn add_directory(
+/// Adds a directory recursively, with these `digests` of its files. The caller bounds the depth.
+pub fn add_directory(
     builder: &mut TreeBuilder,
     function: Function,
-    found: &OutputNode,
+    entries: &[(FileName, OutputNode)],
+    properties: NodeProperties,
     digests: &[Digest],
-) -> Option<Digest> {
-    let OutputNode::Directory { entries, properties } = found else { return None };
-    let mut directory = Directory { properties: *properties, ..Directory::default() };
+) -> Digest {
+    let mut directory = Directory { properties, ..Directory::default() };
     for (name, entry) in entries {
         let name = name.clone();
         match entry {
@@ -304,13 +303,13 @@ fn add_directory(
                 target: target.clone(),
                 properties: *properties,
             }),
-            OutputNode::Directory { .. } => {
-                let digest = add_directory(builder, function, entry, digests)?;
+            OutputNode::Directory { entries, properties } => {
+                let digest = add_directory(builder, function, entries, *properties, digests);
                 directory.directories.push(DirectoryNode { name, digest });
             }
         }
     }
-    Some(builder.add(function, directory))
+    builder.add(function, directory)
 }
 
 fn output_directory(
