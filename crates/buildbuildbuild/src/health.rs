@@ -139,7 +139,7 @@ impl NodeHealth {
             let watching = bucket::watch(bucket, peers.as_ref().map(|it| it.mark), this.clone());
             tasks.spawn_until_stop("bucket health", watching);
         }
-        let watching = fleet::watch(scheduler, this.clone());
+        let watching = fleet::watch(scheduler, Arc::clone(&distrust.inventory), this.clone());
         tasks.spawn_until_stop("fleet health", watching);
         let shortcut_bans = Arc::clone(&distrust.shortcut_bans);
         tasks.spawn_until_stop(

@@ -24,7 +24,7 @@ const GROUPS: [&str; 9] = [
 ];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 73] = [
+const LAYERS: [(&str, u8); 74] = [
     ("bbb-crypto", 0),
     ("bbb-dyn-async", 0),
     ("bbb-digest", 1),
@@ -40,6 +40,7 @@ const LAYERS: [(&str, u8); 73] = [
     ("bbb-batcher", 2),
     ("bbb-git", 2),
     ("bbb-html", 2),
+    ("bbb-inventory", 2),
     ("bbb-membership", 2),
     ("bbb-oidc", 2),
     ("bbb-rows", 2),

@@ -1,5 +1,5 @@
 //! [`Distrust`] tells the action cache whether a stored result may be served. It combines the
-//! cutoff time, the distrusted writers, the shortcut bans and the exec root.
+//! cutoff time, the distrusted writers, the shortcut bans, the exec root and the workers' tools.
 //!
 //! The cutoff in force is the later of `--distrust_results_before` and the stored cutoff, which
 //! `PUT /distrust` sets.
@@ -15,8 +15,10 @@ use std::{
 use bbb_access::{DistrustedWriter, DistrustedWriters};
 use bbb_dyn_async::dyn_async;
 use bbb_grpc::execution::{CacheState, CacheStateSource};
+use bbb_inventory::{Follower, Stamp, Verdict};
 use bbb_lifecycle::TaskGroup;
-use bbb_store::{Provenance, Reused, TrustCutoff};
+use bbb_platform::names::IMAGE;
+use bbb_store::{MadeWith, Provenance, Reused, TrustCutoff, Withdrawal};
 use bbb_telemetry::Client;
 use tokio::sync::{Mutex, watch};
 
@@ -24,6 +26,7 @@ use crate::{
     cutoff_store::CutoffStore,
     cutoff_time,
     exec_root::CacheExecRoot,
+    moved_tags::MovedTags,
     refresh::RefreshTrigger,
     shortcut_bans::{Shortcut, ShortcutBans},
 };
@@ -48,6 +51,18 @@ pub struct Distrust {
     pub writers: DistrustedWriters,
     /// Results that were executed at another exec root are not served.
     pub exec_root: CacheExecRoot,
+    /// Results are served only while a worker of their pool has their tools.
+    pub inventory: Arc<Follower>,
+    /// Results from an image's tag are served only while it names that image.
+    pub tags: MovedTags,
+}
+
+/// What the workers run actions with. A result that was made with something else is not served.
+pub struct WorkerSetup {
+    /// See [`Distrust::exec_root`].
+    pub exec_root: CacheExecRoot,
+    /// See [`Distrust::inventory`].
+    pub inventory: Arc<Follower>,
 }
 
 impl Distrust {
@@ -61,7 +76,7 @@ impl Distrust {
         store: CutoffStore,
         writers: DistrustedWriters,
         shortcut_bans: Arc<ShortcutBans>,
-        exec_root: CacheExecRoot,
+        WorkerSetup { exec_root, inventory }: WorkerSetup,
         tasks: &TaskGroup,
     ) -> anyhow::Result<Arc<Self>> {
         let stored = store.read().await?.or(store.read_copy().await);
@@ -75,6 +90,8 @@ impl Distrust {
             shortcut_bans,
             writers,
             exec_root,
+            inventory,
+            tags: MovedTags::default(),
         });
         this.publish(stored.unwrap_or(UNIX_EPOCH), None);
         this.refresh.mark_done();
@@ -161,6 +178,42 @@ impl Distrust {
         if lines.is_empty() { "All results are trusted.".to_owned() } else { lines.join("\n") }
     }
 
+    /// Whether a result is a miss whatever its age: it was executed at another exec root, came from
+    /// disabled or banned reuse, marks a removal, or came from a banned persistent worker.
+    async fn is_withdrawn(&self, writer: &Provenance) -> bool {
+        if writer.is_executed() && writer.has_unique_exec_root != self.exec_root.is_unique() {
+            return true;
+        }
+        if let Some(Reused { command, scope, .. }) = &writer.reused {
+            return !self.serves_reused || self.shortcut_bans.bans_reuse(command, scope).await;
+        }
+        bbb_access::Removals::is_tombstone(writer)
+            || !writer.persistent_tool.is_empty()
+                && self
+                    .shortcut_bans
+                    .bans_persistent_worker(&writer.persistent_tool, &writer.scope)
+                    .await
+    }
+
+    async fn verdict_on_tools(&self, writer: &Provenance) -> Verdict {
+        let Some(MadeWith { toolset, tools, pool, tag }) = &writer.made_with else {
+            if writer.is_executed() {
+                return self.inventory.verdicts().of_unstamped(&writer.node);
+            }
+            return Verdict::Current;
+        };
+        if let Some(tag) = tag
+            && self.tags.has_moved(tag).await
+        {
+            return Verdict::Changed(bbb_platform::redacted(IMAGE, &tag.reference).into());
+        }
+        if *toolset == 0 {
+            return Verdict::Current;
+        }
+        let stamp = Stamp { toolset: *toolset, tools: *tools };
+        self.inventory.verdicts().of_result(stamp, pool, writer.written_ms)
+    }
+
     async fn run_refreshes(&self) {
         let mut was_failing = false;
         loop {
@@ -235,21 +288,15 @@ impl TrustCutoff for Distrust {
         self.writers.cutoff_for(writer)
     }
 
-    /// Whether a result is a miss whatever its age: it was executed at another exec root, came from
-    /// disabled or banned reuse, marks a removal, or came from a banned persistent worker.
-    async fn is_withdrawn(&self, writer: &Provenance) -> bool {
-        if writer.is_executed() && writer.has_unique_exec_root != self.exec_root.is_unique() {
-            return true;
+    async fn withdrawal(&self, writer: &Provenance) -> Option<Withdrawal> {
+        if self.is_withdrawn(writer).await {
+            return Some(Withdrawal::Other);
         }
-        if let Some(Reused { command, scope, .. }) = &writer.reused {
-            return !self.serves_reused || self.shortcut_bans.bans_reuse(command, scope).await;
+        match self.verdict_on_tools(writer).await {
+            Verdict::Current => None,
+            Verdict::Changed(tool) => Some(Withdrawal::ToolChanged(tool)),
+            Verdict::Unknown => Some(Withdrawal::Other),
         }
-        bbb_access::Removals::is_tombstone(writer)
-            || !writer.persistent_tool.is_empty()
-                && self
-                    .shortcut_bans
-                    .bans_persistent_worker(&writer.persistent_tool, &writer.scope)
-                    .await
     }
 }
 

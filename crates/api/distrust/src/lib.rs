@@ -7,6 +7,7 @@
 //! - was written before the cutoff time for all results, or before the cutoff of its writer;
 //! - came from a persistent worker or from reuse, and [`ShortcutBans`] bans that shortcut;
 //! - came from reuse, and this node does not have `--reuse=on`;
+//! - was made with tools that its pool no longer has, or in an image whose tag has moved;
 //! - was executed at another path than the [`CacheExecRoot`]; or
 //! - is the tombstone of a removed result.
 //!
@@ -19,6 +20,7 @@ mod cutoff_store;
 pub mod cutoff_time;
 mod distrust;
 mod exec_root;
+mod moved_tags;
 mod refresh;
 mod shortcut_bans;
 mod stored_setting;
@@ -26,8 +28,8 @@ mod stored_setting;
 mod tests;
 
 pub use cutoff_store::CutoffStore;
-pub use distrust::{Distrust, describe_writer};
+pub use distrust::{Distrust, WorkerSetup, describe_writer};
 pub use exec_root::{CacheExecRoot, EXEC_ROOT_SETTING, EXEC_ROOT_SETTING_NAME, ExecRootChoice};
-
+pub use moved_tags::MovedTags;
 pub use shortcut_bans::{Shortcut, ShortcutBans};
 pub use stored_setting::StoredSetting;

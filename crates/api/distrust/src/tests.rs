@@ -66,7 +66,10 @@ impl Rig {
             CutoffStore::new(bucket, cache_dir),
             identities.writers(),
             ShortcutBans::start(self.bans.clone(), None, &self.tasks),
-            CacheExecRoot::open(bucket, cache_dir, self.exec_root).await?,
+            WorkerSetup {
+                exec_root: CacheExecRoot::open(bucket, cache_dir, self.exec_root).await?,
+                inventory: bbb_inventory::Follower::open(Arc::new(InMemory::new())).await?,
+            },
             &self.tasks,
         )
         .await
@@ -163,7 +166,7 @@ async fn a_distrusted_writer_has_its_own_cutoff_and_the_latest_cutoff_is_the_tru
 async fn a_ban_withdraws_the_results_of_one_shortcut_on_all_nodes() {
     let rig = Rig::on_disk();
     let (one, other) = (rig.start().await, rig.start().await);
-    assert!(!other.is_withdrawn(&by_tool("javac", "")).await);
+    assert_eq!(other.withdrawal(&by_tool("javac", "")).await, None);
     for wrong in [by_tool("javac", ""), reused("reuse_cc", "pr/1")] {
         let row = RecheckRow { action: "a/1".into(), ..RecheckRow::default() };
         one.shortcut_bans.ban_shortcut_of(&wrong, &row);
@@ -176,7 +179,7 @@ async fn a_ban_withdraws_the_results_of_one_shortcut_on_all_nodes() {
         (reused("reuse_cc", ""), false),
         (executed(), false),
     ] {
-        assert_eq!(other.is_withdrawn(&writer).await, is_withdrawn, "{writer:?}");
+        assert_eq!(other.withdrawal(&writer).await.is_some(), is_withdrawn, "{writer:?}");
     }
     let bans: &dyn ReuseBans = &*other.shortcut_bans;
     assert!(bans.is_banned("reuse_cc", "pr/1").await && !bans.is_banned("reuse_cc", "").await);
@@ -195,9 +198,11 @@ async fn every_shortcut_is_banned_until_the_bans_are_known() {
 async fn a_tombstone_is_a_miss_and_so_is_a_reused_result_where_reuse_is_off() {
     let rig = Rig { serves_reused: false, ..Rig::on_disk() };
     let node = rig.start().await;
-    assert!(node.is_withdrawn(&reused("reuse_cc", "")).await);
+    assert!(node.withdrawal(&reused("reuse_cc", "")).await.is_some());
     assert!(
-        node.is_withdrawn(&Provenance { scope: "\tremoved".into(), ..Default::default() }).await
+        node.withdrawal(&Provenance { scope: "\tremoved".into(), ..Default::default() })
+            .await
+            .is_some()
     );
 }
 
@@ -207,13 +212,16 @@ async fn a_change_of_the_exec_root_withdraws_executed_results_and_is_final() {
     let node = rig.start().await;
     let at_unique_root = Provenance { has_unique_exec_root: true, ..executed() };
     node.restore_if_deleted().await;
-    assert!(node.is_withdrawn(&at_unique_root).await);
+    assert!(node.withdrawal(&at_unique_root).await.is_some());
 
     rig.exec_root = Some(ExecRootChoice::Unique);
     rig.start().await;
     node.restore_if_deleted().await;
-    assert!(node.is_withdrawn(&executed()).await && !node.is_withdrawn(&at_unique_root).await);
-    assert!(!node.is_withdrawn(&Provenance { is_uploaded: true, ..executed() }).await);
+    assert!(
+        node.withdrawal(&executed()).await.is_some()
+            && node.withdrawal(&at_unique_root).await.is_none()
+    );
+    assert_eq!(node.withdrawal(&Provenance { is_uploaded: true, ..executed() }).await, None);
 
     std::fs::remove_file(rig.cache_dir.path().join(EXEC_ROOT_SETTING_NAME)).unwrap();
     sleep(Duration::from_mins(1)).await;

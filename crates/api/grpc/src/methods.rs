@@ -96,7 +96,10 @@ const SERVICES: &[Service] = &[
         "build.bazel.remote.logstream.v1.LogStreamService",
         &[("CreateLogStream", STORE_BLOBS, Transfer)],
     ),
-    ("bbb.peer.v1.ExternalWorkers", &[("Attach", Rights::WORK, Subscription)]),
+    (
+        "bbb.peer.v1.ExternalWorkers",
+        &[("Attach", Rights::WORK, Subscription), ("ReportTools", Rights::WORK, Lookup)],
+    ),
     (
         "grpc.health.v1.Health",
         &[("Check", NONE, Transfer), ("List", NONE, Transfer), ("Watch", NONE, Subscription)],

@@ -60,7 +60,6 @@ impl Gateway {
     }
 
     /// Whether the worker would ask for a default image that this node does not pull for it.
-    /// `offer.tools` is the worker's default image, or else a fingerprint of its host's tools.
     pub(crate) fn refuses_default_image(&self, offer: &WorkerOffer) -> bool {
         offer.tools.starts_with(IMAGE_SCHEME) && self.default_image.as_ref() != Some(&offer.tools)
     }

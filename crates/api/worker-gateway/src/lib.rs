@@ -19,6 +19,7 @@ mod images;
 mod leases;
 mod results;
 mod session;
+mod tools;
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +30,7 @@ use bbb_scheduler::Dispatch;
 use bbb_work_wire::{
     MAX_EXTERNAL_MESSAGE_BYTES,
     proto::{
-        FromExternal, ToExternal,
+        FromExternal, ToExternal, ToolAnswer, ToolReport,
         external_workers_server::{ExternalWorkers, ExternalWorkersServer},
         from_external::Message,
     },
@@ -50,6 +51,8 @@ pub struct Gateway {
     pub gate: Gate,
     /// The scheduler.
     pub dispatch: Arc<dyn Dispatch>,
+    /// Takes the workers' reports about their tools.
+    pub inventory: Arc<dyn bbb_inventory::Leader>,
     /// Caches results and serves logs.
     pub coordinator: Arc<NodeCoordinator>,
     /// Pulls images, with the registry credentials that workers never see.
@@ -98,5 +101,16 @@ impl ExternalWorkers for GatewayService {
         let (session, mut outgoing) = Session::attach(Arc::clone(gateway), worker, hello).await?;
         gateway.tasks.spawn_until_stop("external worker", session.run(incoming));
         Ok(Response::new(stream::poll_fn(move |context| outgoing.poll_recv(context)).boxed()))
+    }
+
+    async fn report_tools(
+        &self,
+        request: Request<ToolReport>,
+    ) -> Result<Response<ToolAnswer>, Status> {
+        let (headers, extensions, report) = request.into_parts();
+        let worker =
+            AuthenticatedWorker::authenticate(&self.0.gate, headers.into_headers(), &extensions)
+                .await?;
+        self.0.report_tools(&worker, report).await.map(Response::new)
     }
 }

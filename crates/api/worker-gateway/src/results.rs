@@ -8,7 +8,7 @@ use bbb_reapi::{
     required_digest,
 };
 use bbb_scheduler::{Outcome, Task};
-use bbb_store::Provenance;
+use bbb_store::{MadeWith, Provenance};
 use bbb_sync::with_causes;
 use bbb_work_wire::{MAX_INLINE_OUTPUT_BYTES, MAX_INLINE_OUTPUTS, proto};
 use bbb_worker::{
@@ -123,6 +123,7 @@ fn checked_facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> Exe
     let warm = claimed.warm.map(|proto::WarmRun { tool, is_reused, follows_edit }| {
         PersistentExecution { tool: truncated(&tool).to_owned(), is_reused, follows_edit }
     });
+    let made_with = claimed.made_with.filter(|encoded| encoded.len() <= MAX_TEXT_BYTES);
     ExecutionFacts {
         // Actions that are not mergeable set `do_not_cache`, or are rechecks.
         is_cacheable: claimed.is_cacheable && has_passed && submission.mergeable,
@@ -138,6 +139,7 @@ fn checked_facts(claimed: proto::RunFacts, task: &Task, has_passed: bool) -> Exe
         warm,
         // Only a member's sandbox records read sets.
         recording: None,
+        made_with: made_with.and_then(|encoded| MadeWith::decode(encoded).ok()),
     }
 }
 

@@ -3,19 +3,20 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::Duration,
+    sync::Arc,
+    time::{Duration, SystemTime},
 };
 
-use bbb_platform::WRONG_DEFAULT_IMAGE;
+use bbb_inventory::{Follower, Verdicts};
 use bbb_scheduler::{Snapshot, WorkerState, is_external};
 use bbb_sync::lock;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{
     NodeHealth,
     findings::{Finding, MAX_NAMED, joined},
     kinds::{self, FindingKind},
-    tools::{self, ToolUpdates},
+    tools,
 };
 use crate::node::scheduler_handle::SchedulerHandle;
 
@@ -53,8 +54,11 @@ pub(super) struct Fleet {
 }
 
 /// Reports on the workers until the future is dropped.
-pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
-    let mut updates = ToolUpdates::default();
+pub(super) async fn watch(
+    scheduler: SchedulerHandle,
+    inventory: Arc<Follower>,
+    health: NodeHealth,
+) {
     loop {
         sleep(CHECK_EVERY).await;
         let local_snapshot = scheduler.snapshot_if_leader().await;
@@ -64,8 +68,7 @@ pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
             None => scheduler.dispatch().snapshot().await,
         };
         let Ok(snapshot) = snapshot else { continue };
-        updates.note(snapshot.workers.iter().map(|worker| &worker.offer), Instant::now());
-        let fleet = Fleet::of(&snapshot, &updates, is_leader);
+        let fleet = Fleet::of(&snapshot, &inventory.verdicts(), is_leader);
         for (kind, cause) in &fleet.leader_findings {
             health.report(kind, cause.clone().filter(|_| is_leader));
         }
@@ -74,15 +77,11 @@ pub(super) async fn watch(scheduler: SchedulerHandle, health: NodeHealth) {
 }
 
 impl Fleet {
-    fn of(snapshot: &Snapshot, updates: &ToolUpdates, is_leader: bool) -> Self {
+    fn of(snapshot: &Snapshot, inventory: &Verdicts, is_leader: bool) -> Self {
         let Snapshot { workers, queued, executing, .. } = snapshot;
         let active = workers.iter().filter(|worker| !worker.draining).map(|worker| &worker.offer);
         let external = active.clone().filter(|offer| is_external(&offer.name));
-        // A worker with the wrong default image gets no action without an image, so its tools are
-        // not compared.
-        let using_default_tools = active
-            .clone()
-            .filter(|it| !it.platform.contains(WRONG_DEFAULT_IMAGE) && !updates.is_recent(it));
+        let running = active.clone().map(|offer| offer.name.as_str()).collect();
         let quarantined =
             workers.iter().filter_map(|it| Some((&it.offer.name, it.quarantine_reason.as_ref()?)));
         let causes = |kind: &FindingKind| {
@@ -97,7 +96,7 @@ impl Fleet {
                 .collect(),
             scheduled_here: if is_leader { queued + executing } else { 0 },
             leader_findings: vec![
-                (&kinds::TOOLS_DIFFER, tools::difference(using_default_tools)),
+                (&kinds::TOOLS_DIFFER, inventory.difference(&running, SystemTime::now())),
                 (&kinds::MIXED_SANDBOXES, tools::mixed_sandboxes(active.clone())),
                 (&kinds::MIXED_ARCHITECTURES, tools::mixed_architectures(active)),
                 (&kinds::WORKER_OUT, joined(named_causes(quarantined))),

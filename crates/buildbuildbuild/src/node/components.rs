@@ -2,11 +2,12 @@
 //! are the scheduler, the recording of actions, live logs, build events, remote assets and image
 //! pulls.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use bbb_assets::Assets;
 use bbb_grpc::execution::Reruns;
+use bbb_inventory::{Keeper, Leader};
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
 use bbb_node_rpc::Fitness;
@@ -17,11 +18,11 @@ use bbb_scheduler::{Demand, MAX_SLOTS, Platform, WorkerOffer, core::Limits};
 use bbb_store::Instances;
 use bbb_telemetry::{Telemetry, TraceExporter};
 use bbb_tracker::Tracker;
-use bbb_worker::{MAX_SLOTS_PER_CORE, NodeCoordinator, default_prefetch, host_tools};
+use bbb_worker::{MAX_SLOTS_PER_CORE, NodeCoordinator, default_prefetch};
 
 use super::{
     coordinator::coordinator,
-    data::{NodeStores, instances},
+    data::{NodeStores, instances, inventory_folder},
 };
 use crate::{
     flags::{Settings, test_timers},
@@ -44,6 +45,8 @@ use crate::{
 /// The running components that the worker and the services use.
 pub(super) struct Components {
     pub(super) scheduler: SchedulerHandle,
+    /// The way to the leader's inventory of tools.
+    pub(super) inventory: Arc<dyn Leader>,
     pub(super) instances: Arc<Instances>,
     /// Stores the results and logs of this node's worker and of external workers.
     pub(super) coordinator: Arc<NodeCoordinator>,
@@ -70,7 +73,8 @@ impl Components {
         let NodeStores { memory, disk, .. } = stores;
         let bucket = stores.bucket.as_ref();
         let membership = stores.membership.as_ref();
-        let scheduler = start_scheduling(settings, stores, groups)?;
+        let (scheduler, inventory) = start_scheduling(settings, stores, groups)?;
+        stores.distrust.inventory.follow(Arc::clone(&inventory), &groups.scheduler);
         let telemetry = telemetry(settings, &groups.insight)?;
         let (tracker, rechecks, instances) =
             start_tracking(settings, stores, &scheduler, &telemetry, groups);
@@ -87,6 +91,7 @@ impl Components {
             BuildEvents::start(settings, stores, &instances, view, memory.events_bytes, groups)?;
         let explainer = explainer(settings, stores, &instances, &build_events, &tracker, groups);
         let (assets, images) = start_downloads(settings, stores, &instances, groups)?;
+        stores.distrust.tags.resolve_with(&images.shared);
         let store = insight::object_folder(bucket, disk, spares::FOLDER)
             .context("cannot use the folder for the list of saves (--cache_dir)")?;
         let reruns = reruns(settings, stores, &scheduler, &instances);
@@ -101,6 +106,7 @@ impl Components {
                 &groups.recording,
             )),
             scheduler,
+            inventory,
             instances,
             offer,
             logs,
@@ -131,6 +137,7 @@ impl Components {
             instances: &self.instances,
             coordinator: &self.coordinator,
             scheduler: &self.scheduler,
+            inventory: &self.inventory,
             offer: &self.offer,
             health,
             fitness,
@@ -256,12 +263,13 @@ fn registry_settings(
     Ok(registry)
 }
 
-/// Starts this node's own scheduler, or its share of the cluster's.
+/// Starts this node's own scheduler, or its share of the cluster's. The leader also keeps the
+/// inventory of tools.
 fn start_scheduling(
     settings: &Settings,
     stores: &NodeStores,
     groups: &TaskGroups,
-) -> anyhow::Result<SchedulerHandle> {
+) -> anyhow::Result<(SchedulerHandle, Arc<dyn Leader>)> {
     let limits = Limits {
         unfinished: stores.memory.max_scheduled(),
         worker_wait: settings.worker_wait,
@@ -271,14 +279,13 @@ fn start_scheduling(
     let store = insight::object_folder(stores.bucket.as_ref(), &stores.disk, estimates::FOLDER)
         .context("cannot use the folder for estimates (--cache_dir)")?;
     let start = estimates::scheduler_factory(limits, store);
-    Ok(match &stores.membership {
-        Some(membership) => SchedulerHandle::Cluster(membership.cluster_dispatch(
-            start,
-            &groups.scheduler,
-            &groups.peers,
-        )),
-        None => SchedulerHandle::Standalone(start(&groups.scheduler)),
-    })
+    let keeper = Keeper::new(inventory_folder(stores.bucket.as_ref(), &stores.disk)?);
+    let Some(membership) = &stores.membership else {
+        keeper.lead(&groups.scheduler);
+        return Ok((SchedulerHandle::Standalone(start(&groups.scheduler)), keeper));
+    };
+    let dispatch = membership.cluster_dispatch(start, keeper, &groups.scheduler, &groups.peers);
+    Ok((SchedulerHandle::Cluster(Arc::clone(&dispatch)), dispatch))
 }
 
 /// Starts the analysis of cache misses, which also stores its results if rows are recorded.
@@ -330,7 +337,6 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
             implied_offers(given.iter(), &settings.placement.pools)
                 .chain(settings.actions.containers.then_some(CONTAINERS)),
         ),
-        tools: if slots > 0 { host_tools(Path::new("/usr")) } else { String::new() },
         prefetch: default_prefetch(slots),
         // 0 means that the number of slots is fixed.
         max_slots: if settings.has_auto_slots {

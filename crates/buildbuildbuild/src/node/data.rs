@@ -12,8 +12,10 @@ use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_distrust::{
     CacheExecRoot, CutoffStore, Distrust, EXEC_ROOT_SETTING, ExecRootChoice, ShortcutBans,
+    WorkerSetup,
 };
 use bbb_grpc::execution::ReuseMode;
+use bbb_inventory::Follower;
 use bbb_lifecycle::TaskGroup;
 use bbb_node_rpc::PeerTier;
 use bbb_store::{
@@ -106,16 +108,19 @@ impl NodeStores {
             crate::operator::identities::FOLDER,
             crate::node::estimates::FOLDER,
             crate::node::spares::FOLDER,
+            bbb_inventory::FOLDER,
             ShortcutBans::FOLDER,
         ];
         bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);
+        let inventory = Follower::open(inventory_folder(bucket.as_ref(), &disk)?).await;
+        let inventory = inventory.context("cannot read the inventory of the workers' tools")?;
         let distrust = Distrust::start(
             settings.distrust_results_before,
             settings.actions.reuse == Some(ReuseMode::On),
             cutoff_store,
             identities.writers(),
             shortcut_bans,
-            exec_root,
+            WorkerSetup { exec_root, inventory },
             &groups.bucket,
         )
         .await?;
@@ -147,6 +152,14 @@ pub(crate) fn shared_folder(
         Some(bucket) => (bucket.shared_folder(root), Some(on_disk)),
         None => (on_disk, None),
     })
+}
+
+pub(super) fn inventory_folder(
+    bucket: Option<&Arc<Bucket>>,
+    disk: &Disk,
+) -> anyhow::Result<FolderStore> {
+    crate::node::insight::object_folder(bucket, disk, bbb_inventory::FOLDER)
+        .context("cannot use the folder for the inventory of tools (--cache_dir)")
 }
 
 /// Starts cluster membership, if configured. Discovery starts later.
@@ -282,7 +295,11 @@ pub(super) fn instances(
         }
         let trees = Trees::new(name.clone(), Arc::clone(&cas), Arc::clone(&cache));
         let trees = Arc::new(trees.with_index(index));
-        let results = Arc::new(Trusted::new(results, Arc::clone(&distrust)));
+        let results = Arc::new(Trusted::new(results, Arc::clone(&distrust)).on_changed_tool({
+            let tracker = tracker.clone();
+            let name = name.clone();
+            move |action, tool| tracker.found_changed_tool(name.clone(), action, tool)
+        }));
         let records = bucket.as_ref().map_or_else(|| disk.records(name), |it| it.records(name));
         let tracker = tracker.clone();
         let name = name.clone();

@@ -41,6 +41,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     let for_images = external.clone();
     let cluster = ClusterAccess {
         coordinator: &|worker| external.coordinator(worker, Arc::clone(&disk), memory.trees_bytes),
+        leader: &|offer| external.leader(offer.clone()),
         image_source: Arc::new(move |task: &Task| {
             Arc::new(LeasedImages { worker: for_images.clone(), operation: task.operation })
         }),
@@ -80,7 +81,7 @@ pub(crate) async fn check_external(
     server: WorkerServer,
 ) -> anyhow::Result<String> {
     let mut offer = offer(settings)?;
-    offer.tools = settings.images.default.clone().unwrap_or(offer.tools);
+    offer.tools = settings.images.default.clone().unwrap_or_default();
     ExternalWorker::new(server)?.check(offer).await
 }
 

@@ -226,11 +226,16 @@ impl Membership {
     pub(crate) fn cluster_dispatch(
         &self,
         start: MakeScheduler,
+        inventory: Arc<bbb_inventory::Keeper>,
         scheduler: &TaskGroup,
         peers: &TaskGroup,
     ) -> Arc<ClusterDispatch> {
         let transport = PeerTransport::new(Arc::clone(&self.connections), peers);
-        let settings = WorkSettings { scheduler: start, ..WorkSettings::default() };
+        let settings = WorkSettings {
+            scheduler: start,
+            inventory: Some(inventory),
+            ..WorkSettings::default()
+        };
         ClusterDispatch::start(settings, self.cluster.view(), transport, scheduler)
     }
 

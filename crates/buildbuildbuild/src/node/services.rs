@@ -71,6 +71,7 @@ pub(crate) struct ServiceDependencies<'a> {
     pub(crate) images: &'a NodeImages,
     pub(crate) build_events: &'a BuildEvents,
     pub(crate) explainer: &'a bbb_misses::Explainer,
+    pub(crate) inventory: &'a Arc<dyn bbb_inventory::Leader>,
     pub(crate) distrust: &'a Arc<Distrust>,
     pub(crate) audit: &'a Audit,
     pub(crate) identities: &'a Arc<Identities>,
@@ -170,7 +171,7 @@ impl ServiceDependencies<'_> {
         };
         let reuse = settings.actions.reuse.map(|mode| {
             let bans = Arc::clone(&self.distrust.shortcut_bans);
-            Reuse::new(mode, Arc::clone(self.instances), Arc::clone(&dispatch), bans)
+            Reuse::new(mode, Arc::clone(self.instances), bans)
         });
         let all = Arc::clone(&logs.all);
         Services::with_logs(for_clients, budgets, gate.clone(), all)
@@ -198,6 +199,7 @@ impl ServiceDependencies<'_> {
         Gateway {
             gate,
             dispatch: self.scheduler.dispatch(),
+            inventory: Arc::clone(self.inventory),
             coordinator: Arc::clone(self.coordinator),
             images: Arc::clone(&self.images.shared),
             default_image: self.settings.images.default.clone(),

@@ -12,13 +12,14 @@ use bbb_disk::Disk;
 use bbb_docker::{Docker, WithDocker};
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerSettings, LayerStager};
+use bbb_inventory::Leader;
 use bbb_platform::names::{ANY_IMAGE, IMAGE, INPUT_ROOT, USE_ENTRYPOINT};
 use bbb_runners::{ClusterProxy, Runners};
-use bbb_sandbox::{LinuxSandbox, Mode, Sandbox as _, SandboxFeatures, UNIQUE_MOUNT_POINT};
+use bbb_sandbox::{LinuxSandbox, Mode, Sandbox, SandboxFeatures, UNIQUE_MOUNT_POINT};
 use bbb_scheduler::WorkerOffer;
 use bbb_sync::with_causes;
 use bbb_worker::{
-    CallDrain, Coordinator, Executor, HostTools, LocalExecutor, RetryTerminated, Slots,
+    CallDrain, Coordinator, Executor, LocalExecutor, RetryTerminated, Slots, tool_reporter,
 };
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
@@ -43,6 +44,8 @@ const MIN_LOCAL_UPLOAD_CONCURRENCY: usize = 64;
 pub(super) struct ClusterAccess<'a> {
     /// Returns the worker's coordinator, and adapts the worker's settings to it.
     pub(super) coordinator: &'a (dyn Fn(&mut bbb_worker::Settings) -> Arc<dyn Coordinator> + Sync),
+    /// Returns the way by which the worker with this offer reports its tools.
+    pub(super) leader: &'a (dyn Fn(&WorkerOffer) -> Arc<dyn Leader> + Sync),
     pub(super) image_source: Arc<SourceOf>,
     /// For the commands in runners.
     pub(super) proxy: Arc<dyn ClusterProxy>,
@@ -61,7 +64,7 @@ pub(super) struct StartedWorker<E> {
 pub(super) async fn start(
     settings: &Settings,
     NodeStores { disk, tiers, memory, membership, .. }: &NodeStores,
-    Components { coordinator, scheduler, offer, images, .. }: &Components,
+    Components { coordinator, scheduler, inventory, offer, images, .. }: &Components,
     proxy: Arc<dyn ClusterProxy>,
     groups: &TaskGroups,
 ) -> anyhow::Result<(WorkerCapabilities, CallDrain)> {
@@ -78,6 +81,7 @@ pub(super) async fn start(
     let source = Arc::clone(&images.shared);
     let cluster = ClusterAccess {
         coordinator: &make_coordinator,
+        leader: &|_| Arc::clone(inventory),
         image_source: Arc::new(move |_| Arc::clone(&source)),
         proxy,
     };
@@ -119,14 +123,19 @@ pub(super) async fn start_executor(
         start_images(settings, &features, cluster.image_source, images_folder, disk, groups)?;
     let (input_layer, layer_refused) = layer_settings(settings, disk, &sandbox).await;
     let mut worker = worker_settings(settings, &folder, offer, memory);
-    let interval = crate::flags::test_timers::TIMEOUTS.shorten(HostTools::INTERVAL);
-    worker.host_tools = Some(HostTools::follow("/usr".into(), interval, &groups.cleaning));
     let coordinator = (cluster.coordinator)(&mut worker);
     let is_isolated = features.mode == Mode::Namespaces && !settings.sandbox_network;
     let sandbox_flags = sandbox_flags(settings, features.mode);
     let mut offer =
         WorkerOffer { is_isolated, sandbox_flags, ..offer_with_images(offer, images.as_ref()) };
-    let mut local = LocalExecutor::new(worker, coordinator, Arc::new(sandbox), &groups.cleaning)
+    let sandbox: Arc<dyn Sandbox> = Arc::new(sandbox);
+    let tool_folders = settings.sandbox_config(&folder).tool_folders();
+    let mut reporter =
+        tool_reporter(&offer, Arc::clone(&sandbox), tool_folders, (cluster.leader)(&offer));
+    reporter.check_every = crate::flags::test_timers::TIMEOUTS.shorten(reporter.check_every);
+    worker.tools = Some(Arc::clone(&reporter.recorder));
+    reporter.spawn(&groups.cleaning);
+    let mut local = LocalExecutor::new(worker, coordinator, sandbox, &groups.cleaning)
         .context("cannot set up the worker")?
         .with_disk_accounting(disk.external_entries(), &groups.cleaning)
         .with_tree_cache(disk.external_entries(), &groups.cleaning)
@@ -291,7 +300,7 @@ fn offer_with_images(offer: &WorkerOffer, images: Option<&Images>) -> WorkerOffe
     let platform = offer.platform.iter().chain([(IMAGE, ANY_IMAGE), (USE_ENTRYPOINT, "true")]);
     WorkerOffer {
         platform: platform.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-        tools: images.default.as_ref().unwrap_or(&offer.tools).clone(),
+        tools: images.default.clone().unwrap_or_default(),
         ..offer.clone()
     }
 }
@@ -314,6 +323,7 @@ async fn start_sandbox(
     }
     let mut config = settings.sandbox_config(folder);
     config.folders.push(images.to_owned());
+    config.watches_tools = true;
     let sandbox = bbb_sandbox::start(config).await.map_err(|error| {
         let (flag, remedy) = sandbox_remedy(&error, settings);
         anyhow::anyhow!("cannot start the sandbox ({flag}): {}. {remedy}", with_causes(&error))

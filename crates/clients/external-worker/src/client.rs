@@ -50,7 +50,7 @@ pub(crate) struct ClusterClient {
     pub(crate) server: WorkerServer,
     /// The connection for blobs. A stream has its own connection, so that its heartbeats do not
     /// wait behind them.
-    connection: Connection,
+    pub(crate) connection: Connection,
     /// The credential, as of its last renewal.
     pub(crate) headers: watch::Sender<HeaderMap>,
     pub(crate) findings: Findings,
@@ -149,6 +149,11 @@ impl ClusterClient {
         access: impl FnOnce(&mut TaskState) -> T,
     ) -> Option<T> {
         lock(&self.tasks).get_mut(&operation).map(access)
+    }
+
+    /// Whether a stream is open.
+    pub(crate) fn is_attached(&self) -> bool {
+        lock(&self.questions).as_ref().is_some_and(|stream| !stream.is_closed())
     }
 
     /// Sends later questions to the returned receiver.

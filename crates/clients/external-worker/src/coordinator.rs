@@ -17,6 +17,7 @@ use bbb_worker::{
     UploadState,
 };
 use http::HeaderValue;
+use prost::Message as _;
 
 use crate::{
     blobs::{Fetches, LeasedBlobs},
@@ -111,13 +112,26 @@ impl Coordinator for RemoteCoordinator {
     /// the outcome, and the node caches the result.
     async fn record(&self, execution: FinishedExecution<'_>, _: UploadState) -> Result<(), Error> {
         let ExecutionFacts {
-            is_cacheable, had_network, was_denied_network, is_hermetic, warm, ..
+            is_cacheable,
+            had_network,
+            was_denied_network,
+            is_hermetic,
+            warm,
+            made_with,
+            ..
         } = execution.facts.clone();
         let warm = warm.map(|PersistentExecution { tool, is_reused, follows_edit }| {
             proto::WarmRun { tool, is_reused, follows_edit }
         });
-        let facts =
-            proto::RunFacts { is_cacheable, had_network, was_denied_network, is_hermetic, warm };
+        let made_with = made_with.map(|made_with| made_with.encode_to_vec().into());
+        let facts = proto::RunFacts {
+            is_cacheable,
+            had_network,
+            was_denied_network,
+            is_hermetic,
+            warm,
+            made_with,
+        };
         self.cluster.with_task(execution.task.operation, |task| task.facts = Some(facts));
         Ok(())
     }

@@ -13,6 +13,7 @@ mod findings;
 mod inline_outputs;
 mod logs;
 mod stream;
+mod tool_reports;
 mod transfers;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -29,7 +30,10 @@ use bbb_work_wire::proto::{ImageQuestion, answer::Answer, question::Question};
 use bbb_worker::{CallDrain, Coordinator, Executor, MAX_CALL_WAIT, Settings, Slots, TaskReporter};
 use tokio::sync::watch;
 
-use crate::{client::ClusterClient, coordinator::RemoteCoordinator, stream::Dialler};
+use crate::{
+    client::ClusterClient, coordinator::RemoteCoordinator, stream::Dialler,
+    tool_reports::RemoteLeader,
+};
 
 /// Small blobs share calls, so this many are asked for at once. `transfers` bounds the large ones.
 const CONCURRENT_BLOBS: usize = 1024;
@@ -92,6 +96,11 @@ impl ExternalWorker {
             streams,
             &self.tasks,
         ))
+    }
+
+    /// The way by which the worker with `offer` reports its tools.
+    pub fn leader(&self, offer: WorkerOffer) -> Arc<dyn bbb_inventory::Leader> {
+        Arc::new(RemoteLeader { cluster: Arc::clone(&self.cluster), offer })
     }
 
     /// Sets the health finding with the id `kind`, or clears it. Findings about the disk are
@@ -219,10 +228,6 @@ impl<E: Executor> Executor for Killable<E> {
 
     fn unfinished_saves(&self) -> usize {
         self.executor.unfinished_saves()
-    }
-
-    fn tools(&self) -> Option<String> {
-        self.executor.tools()
     }
 }
 

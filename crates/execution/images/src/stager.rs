@@ -21,6 +21,7 @@ use bbb_reapi::{Invalid, Properties, status::Code};
 use bbb_registry::{Image, ImageRequest, ImageSource, PullCredentials, PullError, Reference};
 use bbb_sandbox::User;
 use bbb_scheduler::{IMAGE_PART_BYTES, Submission, Task};
+use bbb_store::ResolvedTag;
 use bbb_sync::lock;
 use bbb_worker::{
     Error, LoadedAction, Note, PreparedAction, RetryCause, StagedImage, Stager, TaskReporter,
@@ -238,7 +239,15 @@ impl ReadyImage {
         prepared
             .notes
             .extend(image.unconfirmed.as_ref().map(stale_tag_note).map(Note::Circumstance));
+        let is_followed = !pull.reference.contains("@sha256:") && pull.credentials.is_none();
+        let tag = is_followed.then(|| ResolvedTag {
+            instance: pull.instance.to_string(),
+            reference: pull.reference.clone(),
+            architecture: pull.architecture.clone(),
+            manifest: image.manifest.hash().to_vec(),
+        });
         let staged = StagedImage {
+            tag,
             manifest: image.manifest,
             digest_reference: image.digest_reference.clone(),
             files: files.path().to_owned(),

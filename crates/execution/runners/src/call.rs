@@ -150,7 +150,7 @@ impl Call {
         let key = RunnerKey {
             owner: grant.owner.clone(),
             image: image.map(|image| image.manifest),
-            host_tools: prepared.host_tools().map(str::to_owned),
+            host_tools: self.tools_epoch(),
             user: prepared.user,
             network: prepared.network,
         };
@@ -164,6 +164,11 @@ impl Call {
         };
         let secrets = submission.secrets.expose().iter().cloned().collect();
         Wanted { key, id: &submission.invocation, grant, options, secrets, state }
+    }
+
+    /// `None` in an image.
+    pub(crate) fn tools_epoch(&self) -> Option<u64> {
+        self.prepared.host_tools().map(|tools| tools.epoch)
     }
 
     /// What this call's job inherits.

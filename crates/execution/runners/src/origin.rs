@@ -45,6 +45,8 @@ pub(crate) struct Lineage {
     pub(crate) is_stored: Arc<AtomicBool>,
     /// Set while the runner is a spare.
     pub(crate) spare_of: Option<Save>,
+    /// The [`Call::tools_epoch`] in which that spare was prepared.
+    pub(crate) spare_epoch: Option<u64>,
     /// What the calls of its job have named with `--keep`.
     pub(crate) kept_paths: Vec<String>,
     /// Whether a call has asked to save it.

@@ -52,7 +52,8 @@ pub(crate) struct Pool<R = Runner> {
 pub(crate) struct RunnerKey {
     pub(crate) owner: Owner,
     pub(crate) image: Option<Digest>,
-    pub(crate) host_tools: Option<String>,
+    /// See [`bbb_inventory::ToolUse::epoch`].
+    pub(crate) host_tools: Option<u64>,
     pub(crate) user: User,
     pub(crate) network: Network,
 }

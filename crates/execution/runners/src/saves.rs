@@ -17,12 +17,15 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_dyn_async::dyn_async;
+use bbb_inventory::ToolList;
 use bbb_platform::{
     decimal::format_bytes,
     run::{HOME, SAVE_KEY_PREFIX, SCOPED_SAVE},
 };
+use bbb_store::CasExt as _;
 use bbb_worker::parts::{BLOCK_BYTES, FolderPart};
 use futures::future::try_join_all;
+use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::time;
 
@@ -50,6 +53,9 @@ const STORE_SHARE: u64 = 4;
 
 /// The most files, folders and symlinks of a save. Each takes about 1 KB of memory.
 const MAX_ITEMS: u64 = 500_000;
+
+/// More than the longest list of tools that a worker makes.
+const MAX_TOOL_LIST_BYTES: u64 = 32 << 20;
 
 /// The entries of the saves that one caller reaches. Each error is a message for that caller.
 #[dyn_async]
@@ -105,6 +111,9 @@ pub(crate) struct Description {
     pub(crate) action: String,
     /// What its job has named with `--keep`.
     pub(crate) kept_paths: Vec<String>,
+    /// The blob with its [`ToolList`], as `hash/size`. A save from an image has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tools: Option<String>,
 }
 
 /// Counts the items of a save against its limits.
@@ -145,15 +154,16 @@ impl Call {
         self.runners.proxy.saves(&self.grant.token, &self.prepared.task().submission.key.instance)
     }
 
-    /// The key of the shared save. It covers all that decides whether the files fit a runner, and
-    /// changes with each `distrust`, because Bazel's state may hold any writer's results.
+    /// The key of the shared save. With the save's tools, it covers all that decides whether the
+    /// files fit a runner. It changes with each `distrust`, because Bazel's state may hold any
+    /// writer's results.
     fn shared_key(&self) -> String {
         let (prepared, submission) = (&self.prepared, &self.prepared.task().submission);
         let image = prepared.image.as_ref().map(|image| image.manifest.to_string());
         let fields = serde_json::json!([
             submission.key.instance.as_str(),
             self.options.repository,
-            image.or_else(|| prepared.host_tools().map(str::to_owned)),
+            image,
             std::env::consts::ARCH,
             [prepared.user.uid, prepared.user.gid],
             submission.trust_epoch,
@@ -166,7 +176,7 @@ impl Call {
         self.shared_key() + if self.prepared.loaded.scope().is_empty() { "" } else { SCOPED_SAVE }
     }
 
-    /// Unlike the key, this stays the same when a tag moves or the tools are updated.
+    /// Unlike the key, this stays the same when a tag moves.
     fn series(&self) -> u64 {
         let submission = &self.prepared.task().submission;
         let fields = serde_json::json!([
@@ -222,13 +232,14 @@ impl Call {
         let saves = self.readable_saves().await;
         let saves = saves.map_err(|why| format!("cannot look for a save: {why}"))?;
         let Some(save) = saves.into_iter().max_by_key(|save| save.description.saved_ms) else {
-            let tools = if self.prepared.has_image() { "image" } else { "the worker's tools" };
-            return Err(format!("no current save fits this repository and {tools}"));
+            let image = if self.prepared.has_image() { " and image" } else { "" };
+            return Err(format!("no current save fits this repository{image}"));
         };
         let Save { key, description: Description { saved_ms, begun_ms, .. }, .. } = &save;
         if *key == self.own_key() && self.must_renew(*begun_ms).await {
             return Err(format!("to renew the save {key}"));
         }
+        self.inherit_tools(&save).await?;
         // The sent files must be newer than the saved ones, also by whole seconds.
         let lead = Duration::from_millis(saved_ms.saturating_sub(now_ms()));
         if lead > MAX_CLOCK_WAIT {
@@ -240,6 +251,21 @@ impl Call {
         time::sleep(rest_of_second(SystemTime::UNIX_EPOCH + Duration::from_millis(*saved_ms)))
             .await;
         Ok(save)
+    }
+
+    /// Counts the tools of `save` as used by this call, unless this worker has other ones.
+    async fn inherit_tools(&self, Save { key, description, .. }: &Save) -> Result<(), String> {
+        let Some(tool_use) = self.prepared.host_tools() else { return Ok(()) };
+        let stores = self.runners.worker.coordinator.stores_of_caller(self.prepared.task());
+        let reading = async {
+            let (hash, size) = description.tools.as_ref()?.split_once('/')?;
+            let digest = Digest::parse(Function::Sha256, hash, size.parse().ok()?).ok()?;
+            ToolList::decode(stores.cas.get_bytes(digest, MAX_TOOL_LIST_BYTES).await.ok()?).ok()
+        };
+        let list = time::timeout(LOOKUP_TIMEOUT, reading).await.ok().flatten();
+        let list = list.ok_or_else(|| format!("cannot read the tools of the save {key}"))?;
+        let inherited = tool_use.inherit(list.tools).await;
+        inherited.map_err(|tool| format!("{tool} has changed since the save {key}"))
     }
 }
 

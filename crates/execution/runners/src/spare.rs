@@ -88,6 +88,7 @@ impl Call {
                 return Err(too_large());
             }
             busy.runner.lineage.spare_of = Some(save);
+            busy.runner.lineage.spare_epoch = self.tools_epoch();
             self.release(entry, busy).await;
         } else if !sender.is_closed() {
             let why = self.warm_failure(&exit);
@@ -99,9 +100,11 @@ impl Call {
         Ok(EndedCall { finished, live_logs: None })
     }
 
-    /// Takes the spare of `save` out of the pool.
+    /// Takes the spare of `save` out of the pool. Ends it if the host has changed since its start.
     pub(crate) fn take_spare(&self, save: &Save) -> Option<Runner> {
-        self.runners.pool.remove_idle(|runner| runner.lineage.spare_of.as_ref() == Some(save))
+        let is_spare = |runner: &Runner| runner.lineage.spare_of.as_ref() == Some(save);
+        let spare = self.runners.pool.remove_idle(is_spare)?;
+        (spare.lineage.spare_epoch == self.tools_epoch()).then_some(spare)
     }
 
     /// All spares together have no more than the largest save may have.

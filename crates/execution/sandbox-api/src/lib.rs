@@ -27,6 +27,7 @@ pub mod serde_paths;
 mod session;
 mod spawned;
 pub mod streams;
+mod tool_view;
 mod view;
 
 use std::{net::IpAddr, ops::RangeInclusive, sync::Arc};
@@ -45,6 +46,7 @@ pub use request::{
 };
 pub use session::{Session, Survivors};
 pub use spawned::{Control, OpenFolders, Process, Spawned, UsageSample};
+pub use tool_view::ToolView;
 pub use view::{ExecRootEntry, ExecRootView, FileKind, Origin, ViewError};
 
 /// The executable input of [`Sandbox::try_top_layer`], in the exec root.
@@ -108,6 +110,15 @@ pub trait Sandbox: Send + Sync {
     /// Why the test failed, as a lowercase message.
     async fn try_top_layer(&self, _layer: Arc<dyn TopLayer>) -> Result<(), String> {
         Err("the worker runs actions without namespaces".into())
+    }
+
+    /// The view in which commands without an image start now. `None` if the sandbox does not see
+    /// which files they open.
+    ///
+    /// # Errors
+    /// If no command can be started.
+    async fn tool_view(&self) -> Result<Option<Arc<dyn ToolView>>, Error> {
+        Ok(None)
     }
 
     /// The features detected at startup.

@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 
 use crate::StartError;
 use crate::message::{Call, ExitReport, Features, Report, Settings};
+use crate::tool_watch::ToolOverlays;
 use crate::wire;
 use crate::{descriptors, launcher};
 
@@ -57,8 +58,12 @@ pub(crate) struct LauncherConnection {
 }
 
 impl LauncherConnection {
-    /// Starts a launcher and waits until it can take requests.
-    pub(crate) fn start(binary: Option<&Path>, settings: &Settings) -> Result<Self, StartError> {
+    /// Starts a launcher and waits until it can take requests. Also returns its overlays of
+    /// [`Settings::tool_folders`].
+    pub(crate) fn start(
+        binary: Option<&Path>,
+        settings: &Settings,
+    ) -> Result<(Self, Option<ToolOverlays>), StartError> {
         let (ours, theirs) = UnixStream::pair().map_err(StartError::Execute)?;
         let (mut reports, writer) = io::pipe().map_err(StartError::Execute)?;
         let child = Command::new(binary.unwrap_or(Path::new("/proc/self/exe")))
@@ -93,6 +98,7 @@ impl LauncherConnection {
             },
             _ => return Err(StartError::Ended),
         };
+        let overlays = receive_overlays(&ours, settings)?;
         let (frames, to_write) = channel();
         let pending = Arc::new(Mutex::new(Some(HashMap::new())));
         let pid = child.0.id();
@@ -109,7 +115,7 @@ impl LauncherConnection {
             .name("sandbox-calls".into())
             .spawn(move || write_frames(&ours, &to_write))
             .map_err(StartError::Execute)?;
-        Ok(LauncherConnection { frames, pending, pid, features })
+        Ok((LauncherConnection { frames, pending, pid, features }, overlays))
     }
 
     /// The launcher's startup report.
@@ -171,6 +177,23 @@ impl Drop for ReapedOnDrop {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// The launcher sends them before it reports that it is ready.
+fn receive_overlays(
+    socket: &UnixStream,
+    settings: &Settings,
+) -> Result<Option<ToolOverlays>, StartError> {
+    if settings.tool_folders.is_empty() {
+        return Ok(None);
+    }
+    let mut is_overlay = vec![0; settings.tool_folders.len()];
+    let received = descriptors::receive(socket, &mut is_overlay);
+    let (_, descriptors) = received.map_err(|errno| StartError::Execute(errno.into()))?;
+    let root = descriptors.into_iter().flatten().next().ok_or(StartError::Ended)?;
+    let folders = settings.tool_folders.iter().zip(is_overlay).filter(|(_, flag)| *flag == 1);
+    let folders = folders.map(|(folder, _)| folder.clone()).collect();
+    Ok(Some(ToolOverlays { root, folders, links: Vec::new() }))
 }
 
 fn write_frames(mut to: &UnixStream, frames: &Receiver<(Vec<u8>, Vec<OwnedFd>)>) {

@@ -235,6 +235,9 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         let cgroups = CgroupPool::start(settings.containers);
         let controllers = cgroups.as_ref().map(|cgroups| cgroups.controllers).unwrap_or_default();
         let shared = SharedState::new(&settings, controllers)?;
+        if let Some(template) = &shared.template {
+            template.send_overlays(&settings.tool_folders, &calls)?;
+        }
         let calls = CallReader::new(calls);
         let signals = sys::signal_descriptor()?;
         let features = shared.features(cgroups.as_ref().map(CgroupPool::version));

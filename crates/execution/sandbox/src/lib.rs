@@ -52,6 +52,7 @@ mod process;
 mod session;
 mod setup_error;
 mod sys;
+mod tool_watch;
 mod trial;
 mod validation;
 mod wire;
@@ -116,6 +117,9 @@ pub struct Config {
     /// Whether requests may have a [`TopLayer`]. [`Sandbox::try_top_layer`] tests whether FUSE
     /// works.
     pub top_layers: bool,
+    /// Whether [`Sandbox::tool_view`] tells which of the host's files actions open. That needs
+    /// overlays.
+    pub watches_tools: bool,
     /// Size of an action's `/dev/shm` in bytes, unless [`Limits::shared_memory_bytes`] sets it.
     pub shared_memory_bytes: u64,
     /// The launcher binary. `None` means the current executable, whose `main` must call
@@ -141,8 +145,23 @@ impl Config {
             containers: false,
             overlays: true,
             top_layers: false,
+            watches_tools: false,
             shared_memory_bytes: 64 << 20,
             launcher: None,
         }
+    }
+
+    /// The folders whose files are tools of the actions without an image.
+    #[must_use]
+    pub fn tool_folders(&self) -> Vec<PathBuf> {
+        let system = SYSTEM_FOLDERS.into_iter().filter(|folder| *folder != "/etc");
+        let system = system.chain(["/etc/alternatives", linux_sandbox::GHC_PACKAGES]);
+        // The rest of `/etc` differs between equal machines. No file of a package store changes.
+        let is_excluded = |folder: &Path| {
+            ["/etc", "/nix/store", "/gnu/store"].iter().any(|excluded| folder.starts_with(excluded))
+                || self.image_folders.iter().any(|in_images| in_images == folder)
+        };
+        let extra = self.extra_system_folders.iter().filter(|folder| !is_excluded(folder));
+        system.map(PathBuf::from).chain(extra.cloned()).collect()
     }
 }

@@ -31,7 +31,7 @@ use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_norma
 use crate::{Control as _, Session, control::ControlSocket};
 use crate::{Enforced, Enforcement, HostUser, SYSTEM_FOLDERS, SandboxFeatures, TOPOLOGY_FOLDERS};
 use crate::{Error, StartError};
-use crate::{Exit, Request, Staging, Status, TopLayer};
+use crate::{Exit, Request, Staging, Status, ToolView, TopLayer};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is
 /// lost or its mounts are outdated.
@@ -127,6 +127,7 @@ impl LinuxSandbox {
                 .map(PathBuf::from)
                 .chain(config.extra_system_folders.iter().cloned())
                 .collect(),
+            tool_folders: Vec::new(),
             copied_files: Vec::new(),
             required_folders: config.extra_system_folders.clone(),
             image_folders: config.image_folders.clone(),
@@ -138,7 +139,7 @@ impl LinuxSandbox {
             top_layers: config.top_layers,
             shared_memory_bytes: config.shared_memory_bytes,
         };
-        let current = start_launcher(&config, &settings, &HiddenPaths::default()).await?;
+        let current = start_launcher(config.clone(), &settings, &HiddenPaths::default()).await?;
         let features = current.connection.features().clone();
         let forbids_network = config.forbids_network;
         let mut sandbox = LinuxSandbox {
@@ -307,13 +308,14 @@ impl LinuxSandbox {
             return Err(Error::Invalid(unavailable_reason));
         }
         let guard = request.guard.take();
+        let uses_tools = request.image.is_none() && trial.is_none();
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame =
             wire::to_frame(&Call::Run(Box::new(LaunchRequest::new(id, request, trial, kind))))
                 .map_err(|_| {
                     Error::Invalid("arguments, environment and paths are too long".into())
                 })?;
-        let connection = self.connection().await?;
+        let connection = Arc::clone(&self.launcher(uses_tools).await?.connection);
         // The launcher died after `connection` checked it. Nothing ran, and the next request
         // restarts it.
         let receiver = connection.send(id, frame, passed, guard).ok_or(StartError::Ended)?;
@@ -379,6 +381,11 @@ impl Sandbox for LinuxSandbox {
         self.trial(Trial::Overlay, Some(layer)).await.map_err(unavailable_reason)
     }
 
+    async fn tool_view(&self) -> Result<Option<Arc<dyn ToolView>>, Error> {
+        let launcher = self.launcher(/* uses_tools */ true).await?;
+        Ok(launcher.tool_watch().map(|watch| Arc::clone(watch) as _))
+    }
+
     fn features(&self) -> &SandboxFeatures {
         &self.features
     }
@@ -393,7 +400,7 @@ fn unavailable_reason(error: StartError) -> String {
 }
 
 /// Debian's GHC links from `/usr` to its package database here.
-const GHC_PACKAGES: &str = "/var/lib/ghc";
+pub(crate) const GHC_PACKAGES: &str = "/var/lib/ghc";
 
 /// On NixOS and Guix System, the system folders hold only links into this folder.
 fn package_store() -> Option<&'static str> {

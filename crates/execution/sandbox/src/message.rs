@@ -29,6 +29,10 @@ pub(crate) struct Settings {
     /// Host folders that actions see, read-only.
     #[serde(with = "wire::paths")]
     pub(crate) system_folders: Vec<PathBuf>,
+    /// The subset of `system_folders` that is shown through overlays, for `crate::tool_watch`. If
+    /// there is one, the launcher sends its root, and for each a byte that is 1 if that has worked.
+    #[serde(with = "wire::paths")]
+    pub(crate) tool_folders: Vec<PathBuf>,
     /// Host files of which actions see a copy.
     #[serde(with = "wire::paths")]
     pub(crate) copied_files: Vec<PathBuf>,

@@ -31,8 +31,7 @@ pub struct WorkerOffer {
     pub uptime: Option<Duration>,
     /// Whether it was already draining when it attached.
     pub is_draining: bool,
-    /// Identifies the tools of actions that name no image: a fingerprint of the host's, or the
-    /// default image.
+    /// The image of actions that name none, if it begins with `docker://`.
     pub tools: String,
     /// The flags that change what its commands see, and that are in no result's key.
     pub sandbox_flags: String,

@@ -9,7 +9,7 @@ use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
 use bbb_reads::Recording;
 use bbb_scheduler::{Outcome, Task};
-use bbb_store::{ActionResult, LocalFiles, Stores};
+use bbb_store::{ActionResult, LocalFiles, MadeWith, Stores};
 
 use crate::error::Error;
 
@@ -98,6 +98,8 @@ pub struct ExecutionFacts {
     pub warm: Option<PersistentExecution>,
     /// The command's read set, if it was recorded. External workers record none.
     pub recording: Option<Arc<Recording>>,
+    /// The tools and the image that the command ran with, if they are known.
+    pub made_with: Option<MadeWith>,
 }
 
 impl ExecutionFacts {

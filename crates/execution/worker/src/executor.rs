@@ -31,11 +31,6 @@ pub trait Executor: Send + Sync + fmt::Display + 'static {
     fn unfinished_saves(&self) -> usize {
         0
     }
-
-    /// The present value of [`bbb_scheduler::WorkerOffer::tools`], if that can change.
-    fn tools(&self) -> Option<String> {
-        None
-    }
 }
 
 /// The handle through which an executor reports progress. Cheap to clone, never blocks.

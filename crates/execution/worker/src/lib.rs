@@ -74,10 +74,10 @@ pub use local::LocalExecutor;
 pub use local::calls::{CallRunner, EndedCall, StagedCall, WorkerParts};
 pub use member::{BackgroundHistory, NodeCoordinator, ResultWriter, ToolChecks};
 pub use note::Note;
-pub use run::host_tools::{HostTools, host_tools};
 pub use run::persistent::{
     MalformedResponse, PersistentRunner, PersistentStats, PersistentWorkers, Protocol, WorkResponse,
 };
+pub use run::tools::{served_pools, tool_reporter};
 pub use run::{CommandRunner, FinishedCommand, SandboxRunner};
 pub use settings::{KeepExecRoots, Settings};
 pub use sigterm::RetryTerminated;

@@ -18,7 +18,6 @@ use bbb_scheduler::{Outcome, Progress, RunnerState, Task};
 use bbb_staging::{LayerBudget, StagingChoice};
 
 use crate::{
-    HostTools,
     coordinator::Coordinator,
     error::{Error, RetryCause, within},
     executor::{Executor, TaskReporter},
@@ -345,6 +344,7 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
             );
         }
         prepared.inputs.set_in_use(true);
+        prepared.begin_tool_use(&self.settings).await?;
         let cache = prepared.cache.clone();
         let finished = tokio::select! {
             biased;
@@ -359,7 +359,9 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         if let Some((caches, cache)) = caches.zip(cache).filter(|_| lacked_space) {
             caches.discard(&cache);
         }
-        finished
+        let mut finished = finished?;
+        finished.made_with = finished.prepared.made_with().await;
+        Ok(finished)
     }
 }
 
@@ -389,11 +391,6 @@ impl<S: Stager, R: CommandRunner> Executor for LocalExecutor<S, R> {
 
     fn unfinished_saves(&self) -> usize {
         self.runners.as_ref().map_or(0, |runners| runners.unfinished_saves())
-    }
-
-    fn tools(&self) -> Option<String> {
-        let Settings { default_image, host_tools, .. } = &self.settings;
-        host_tools.as_ref().filter(|_| default_image.is_none()).map(HostTools::current)
     }
 
     /// Stages the task and drops the exec root, which leaves its inputs in the local caches.

@@ -399,7 +399,6 @@ fn metadata(
             "input_times",
             finished.prepared.task().submission.has_distinct_times.then_some("distinct"),
         ),
-        ("host_tools", finished.prepared.host_tools()),
         ("causes", notes.map(|it| &*it.causes)),
         ("circumstances", notes.map(|it| &*it.circumstances)),
     ];

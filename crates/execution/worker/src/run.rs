@@ -1,7 +1,6 @@
 //! The third stage: runs the command of a staged action. [`CommandRunner`] is its interface.
 
 pub(crate) mod devices;
-pub(crate) mod host_tools;
 pub(crate) mod idle_memory;
 pub(crate) mod input_layer;
 pub(crate) mod persistent;
@@ -10,6 +9,7 @@ pub(crate) mod sandbox_cache;
 pub(crate) mod sandbox_config;
 pub(crate) mod shortage;
 mod staging_limits;
+pub(crate) mod tools;
 
 use std::{
     any::Any,
@@ -27,6 +27,7 @@ use bbb_sandbox_api::{
     Exit, Limits, Network, Request, Sandbox, Status, Usage,
 };
 use bbb_staging::StagedInputs;
+use bbb_store::MadeWith;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
@@ -84,6 +85,8 @@ pub struct FinishedCommand {
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
+    /// The tools and the image that it ran with. `None` if they are not known.
+    pub(crate) made_with: Option<MadeWith>,
     /// Set if the command did not get what it needs, such as memory or an image.
     /// It may have passed only for that reason, so its result is not cached.
     pub lacked_dependency: bool,
@@ -102,6 +105,7 @@ impl FinishedCommand {
             own_failure: None,
             warm: None,
             recording: None,
+            made_with: None,
             lacked_dependency: false,
         }
     }

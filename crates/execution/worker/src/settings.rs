@@ -1,12 +1,11 @@
 //! The settings of [`crate::LocalExecutor`] and its stages, with their defaults. The node fills
 //! them from its flags.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use bbb_inventory::ToolRecorder;
 use bbb_sandbox_api::Limits;
 use bbb_scheduler::Platform;
-
-use crate::HostTools;
 
 /// How a worker runs actions.
 #[derive(Clone, Debug)]
@@ -56,8 +55,8 @@ pub struct Settings {
     pub cache_points: Vec<PathBuf>,
     /// The platform properties that the worker offers.
     pub offered: Platform,
-    /// The fingerprint of the machine's tools, for the results of actions without an image.
-    pub host_tools: Option<HostTools>,
+    /// Records the tools of the actions that name no image.
+    pub tools: Option<Arc<ToolRecorder>>,
     /// The image of actions that name none, as the worker offers it.
     pub default_image: Option<String>,
     /// How many persistent workers may run; 0 for none.
@@ -136,7 +135,7 @@ impl Settings {
             input_root: None,
             cache_points: Vec::new(),
             offered: Platform::default(),
-            host_tools: None,
+            tools: None,
             default_image: None,
             persistent_workers: 0,
             memory_bytes: u64::MAX,

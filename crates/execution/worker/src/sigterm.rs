@@ -58,10 +58,6 @@ impl<E: Executor> Executor for RetryTerminated<E> {
     fn unfinished_saves(&self) -> usize {
         self.executor.unfinished_saves()
     }
-
-    fn tools(&self) -> Option<String> {
-        self.executor.tools()
-    }
 }
 
 impl<E: fmt::Display> fmt::Display for RetryTerminated<E> {

@@ -304,9 +304,6 @@ impl WorkerLoop {
     fn on_tick(&mut self) {
         self.table.tick(Instant::now());
         self.report_runners();
-        if self.executor.tools().is_some_and(|tools| self.connection.offer_tools(tools)) {
-            self.on_scheduler_lost();
-        }
         // Repeated, because a suitable worker may attach at any time.
         if self.unfit.borrow().as_ref().is_some_and(|it| it.commands == RunningCommands::Move) {
             self.table.report_unable_to_store();

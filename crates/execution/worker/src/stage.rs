@@ -19,7 +19,6 @@ use bbb_staging::{BlobSources, Sharing, Staging, StagingChoice, StagingRequest};
 
 use self::{damage_check::DiskDamageCheck, policy::StagingPolicy, prepared::PreparedAction};
 use crate::{
-    HostTools,
     coordinator::Coordinator,
     error::{Error, within},
     executor::TaskReporter,
@@ -170,11 +169,7 @@ impl InputStager {
                 Err(error) => return Err(loaded.staging_error(error).await),
             };
             let staged = Staged { needed_bytes: needed_bytes(&loaded), fetched_bytes };
-            let mut prepared =
-                PreparedAction::new(Arc::new(loaded), inputs, staged, folder, damage_check);
-            prepared.tools_at_start =
-                self.policy.settings.host_tools.as_ref().map(HostTools::current);
-            Ok(prepared)
+            Ok(PreparedAction::new(Arc::new(loaded), inputs, staged, folder, damage_check))
         })
         .await
     }

@@ -132,17 +132,17 @@ async fn explain(
 /// The reason, if it is not a difference from an earlier version. `same` is the last result of the
 /// same action.
 fn reason_if_unchanged(miss: &Request, same: Option<&Request>) -> Option<MissReason> {
-    use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped};
+    use MissReason::{Concurrent, Evicted, FailedBefore, Incomplete, NotCacheable, Skipped, Tools};
     // The absence of a lookup row proves that the cache was skipped only for clients that otherwise
     // call `GetActionResult`: Bazel, and those that upload results. A lookup inside `Execute`
     // leaves no row.
     let always_looks_up = miss.outcome == Outcome::Uploaded || &*miss.tool == "bazel";
     let was_skipped = !miss.was_looked_up && (always_looks_up || miss.miss_reason == Skipped);
     match (miss.miss_reason, same) {
-        // The recording node observed `NotCacheable`, `Incomplete` and `Concurrent` itself.
-        // `Evicted` and `FailedBefore` say that it knew an earlier result, and stand if the rows
-        // have none to check them against.
-        (NotCacheable | Incomplete | Concurrent, _) | (Evicted | FailedBefore, None) => {
+        // The recording node observed `NotCacheable`, `Incomplete`, `Concurrent` and `Tools`
+        // itself. `Evicted` and `FailedBefore` say that it knew an earlier result, and stand if the
+        // rows have none to check them against.
+        (NotCacheable | Incomplete | Concurrent | Tools, _) | (Evicted | FailedBefore, None) => {
             Some(miss.miss_reason)
         }
         (_, None) => None,

@@ -113,6 +113,7 @@ fn sentence(row: &ActionRow, miss: &MissRow) -> String {
         | MissReason::Env
         | MissReason::Platform
         | MissReason::Config => format!("{} {NO_DETAILS}", miss.reason.doc()),
+        MissReason::Tools => format!("The action ran because {} changed on the workers.", row.changed_tool),
         _ if miss.is_new_in_workspace() => {
             format!("No earlier run was found for this workspace. {OTHER_WORKSPACE}{REPOSITORY_FLAG}.")
         }

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use bbb_action_diff::action_digest;
 use bbb_digest::Digest;
 use bbb_row_index::{LookupKey, RowIndex};
-use bbb_rows::{ActionRow, MissReason, MissRow, NotReused, Outcome, Timestamp};
+use bbb_rows::{
+    ActionRow, Cause, CauseKind, Change, MissReason, MissRow, NotReused, Outcome, Timestamp,
+};
 
 use crate::{Result, blocking};
 
@@ -25,6 +27,8 @@ pub(crate) struct Request {
     pub(crate) has_run: bool,
     pub(crate) outcome: Outcome,
     pub(crate) miss_reason: MissReason,
+    /// Empty unless the reason is `Tools`.
+    pub(crate) changed_tool: Arc<str>,
     pub(crate) has_result: bool,
     pub(crate) failed: bool,
     pub(crate) not_reused: NotReused,
@@ -110,6 +114,7 @@ impl Request {
             has_run: row.outcome.ran() && !row.cancelled(),
             outcome: row.outcome,
             miss_reason: row.miss_reason,
+            changed_tool: names.intern(&row.changed_tool),
             has_result: row.exit_code.is_some(),
             failed: row.failed(),
             not_reused: row.not_reused,
@@ -153,6 +158,8 @@ impl Request {
 
     /// The row that gives this miss a reason, so far without causes.
     pub(crate) fn miss_row(&self, reason: MissReason) -> MissRow {
+        let cause = (reason == MissReason::Tools)
+            .then(|| Cause::new(CauseKind::Tool, Change::Changed, &self.changed_tool));
         MissRow {
             ts: self.ts,
             instance: self.instance.to_string(),
@@ -165,6 +172,7 @@ impl Request {
             exec_us: self.exec_us,
             reason,
             first_reason: self.miss_reason,
+            causes: cause.as_ref().map(Cause::to_string).unwrap_or_default(),
             ..MissRow::default()
         }
     }

@@ -141,6 +141,8 @@ table! {
         /// For a failed execution, how its command ran, such as in which image; one fact on each
         /// line.
         circumstances: String,
+        /// For the `miss_reason` `tools`, one of the files, settings or image tags that changed.
+        changed_tool: String,
     }
 }
 
@@ -289,6 +291,8 @@ text_enum! {
         FailedBefore = "failed_before",
         /// The same action was still running for another request.
         Concurrent = "concurrent",
+        /// The cached result was made with tools or an image that the workers no longer have.
+        Tools = "tools",
     }
 }
 

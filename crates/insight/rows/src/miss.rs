@@ -93,6 +93,8 @@ text_enum! {
         Generated = "generated",
         /// Nothing: inputs changed, and their names are not known.
         Inputs = "inputs",
+        /// A file, a setting or an image tag of the workers.
+        Tool = "tool",
     }
 }
 
@@ -172,7 +174,7 @@ impl Cause {
             CauseKind::Configuration => "the configuration to ",
             CauseKind::Generated => "the generated file ",
             CauseKind::Inputs => "inputs",
-            CauseKind::File | CauseKind::Unknown => "",
+            CauseKind::File | CauseKind::Tool | CauseKind::Unknown => "",
         }
     }
 
@@ -180,6 +182,7 @@ impl Cause {
     pub fn words(&self) -> (&'static str, String) {
         match self.kind {
             CauseKind::Configuration => ("the configuration changed to ", String::new()),
+            CauseKind::Tool => ("", " changed on the workers".to_owned()),
             _ => (self.subject(), format!(" {}", self.change.verb())),
         }
     }

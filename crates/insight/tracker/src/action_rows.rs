@@ -222,6 +222,7 @@ impl ActionRows {
         }
         row.miss_reason = cause.reason;
         row.previous = cause.previous.map(digest_text).unwrap_or_default();
+        row.changed_tool = cause.changed_tool.as_deref().unwrap_or_default().to_owned();
         // A client that names neither itself nor a target seldom uploads the action with its
         // result, so no comparison is tried for its uploads.
         let is_readable =

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use std::sync::Arc;
+
 use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Digest;
 use bbb_rows::{ActionRow, ConflictRow, MissReason, Outcome};
@@ -31,6 +33,8 @@ pub(crate) struct ActionHistory {
     failed_lookups: Cache<u64, bool>,
     /// Actions whose result lacked an output at the last lookup.
     incomplete: Cache<u64, ()>,
+    /// Actions whose result was made with a tool that had changed at the last lookup.
+    changed_tools: Cache<u64, Arc<str>>,
 }
 
 /// The last action of a shape.
@@ -42,15 +46,16 @@ struct PreviousAction {
 
 /// Why an action runs. The reason is `Unknown` if the action and `previous` must be read to find
 /// it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct MissCause {
     pub(crate) reason: MissReason,
     pub(crate) previous: Option<Digest>,
+    pub(crate) changed_tool: Option<Arc<str>>,
 }
 
 impl From<MissReason> for MissCause {
     fn from(reason: MissReason) -> Self {
-        Self { reason, previous: None }
+        Self { reason, previous: None, changed_tool: None }
     }
 }
 
@@ -85,6 +90,7 @@ impl ActionHistory {
             latest: Cache::new(entries * 3 / 8),
             failed_lookups: Cache::new(entries / 8),
             incomplete: Cache::new(entries / 8),
+            changed_tools: Cache::new(entries / 8),
         }
     }
 
@@ -101,6 +107,12 @@ impl ActionHistory {
         self.incomplete.insert(hash(key), ());
     }
 
+    pub(crate) fn found_changed_tool(&mut self, key: &ActionKey, tool: Arc<str>) {
+        // Other tools may give other outputs, which is no conflict.
+        self.results.remove(&hash(key));
+        self.changed_tools.insert(hash(key), tool);
+    }
+
     /// Why the action of `row` runs. `looked_up` says whether this very request found no result.
     pub(crate) fn cause(
         &mut self,
@@ -114,6 +126,9 @@ impl ActionHistory {
         // `None` if no failed lookup is known. Otherwise, whether a known result is older than that
         // lookup.
         let was_known = if looked_up { Some(true) } else { lookup.map(|(_, was_known)| was_known) };
+        if let Some((_, tool)) = self.changed_tools.remove(&id) {
+            return MissCause { changed_tool: Some(tool), ..MissReason::Tools.into() };
+        }
         if self.incomplete.remove(&id).is_some() {
             return MissReason::Incomplete.into();
         }
@@ -153,7 +168,8 @@ impl ActionHistory {
             // The shape is known only with another first output, and so from another configuration.
             None => (MissReason::Config, self.latest.get(&shape)?),
         };
-        (previous.action != action).then_some(MissCause { reason, previous: Some(previous.action) })
+        (previous.action != action)
+            .then_some(MissCause { previous: Some(previous.action), ..reason.into() })
     }
 
     /// Stores the result of a hit or an execution. Returns a conflict if an execution gave other

@@ -142,6 +142,15 @@ impl Tracker {
         }
     }
 
+    /// Notes that a cached result was not served because `tool` has changed on the workers.
+    pub fn found_changed_tool(&self, instance: InstanceName, action: Digest, tool: Arc<str>) {
+        if let Some(mut history) =
+            self.recording.as_ref().and_then(|recording| recording.rows.history())
+        {
+            history.found_changed_tool(&ActionKey::new(instance, action), tool);
+        }
+    }
+
     /// Prepares the row of a result that a client uploads.
     pub fn upload(&self, request: ActionRequest, result: &ActionResult) -> Option<PendingUpload> {
         Some(self.recording.as_ref()?.rows.upload(request, result))

@@ -43,9 +43,6 @@ pub struct Recording {
     pub input_root: Digest,
     /// The encoded [`ReadSet`].
     pub reads: Bytes,
-    /// The tools that the command ran with, as the worker advertises them. Empty for an image that
-    /// the action pins by digest.
-    pub tools: String,
     /// A hash of what the command could observe at those paths ([`ReadSet::fingerprint`]). Empty if
     /// the result may depend on more than the read set, which then serves only for prefetching.
     pub fingerprint: Vec<u8>,
@@ -62,6 +59,7 @@ pub struct RecordedExecution {
     pub input_root: Digest,
     /// The blob with its [`ReadSet`].
     pub reads: Digest,
+    /// What its fingerprint was salted with. Only executions of 0.7.0 and earlier have this.
     pub tools: String,
     pub fingerprint: Vec<u8>,
     pub saw_all_sources: bool,
@@ -164,8 +162,8 @@ impl ReadSetHistory<'_> {
     /// # Errors
     /// If the store fails.
     pub async fn add(&self, action: Digest, recording: &Recording) -> Result<()> {
-        let Recording { input_root, reads, tools, fingerprint, saw_all_sources, .. } =
-            recording.clone();
+        let Recording { input_root, reads, fingerprint, saw_all_sources, .. } = recording.clone();
+        let tools = String::new();
         let digest = Digest::of(self.function, &reads);
         let mut executions = self.stored_executions().await?;
         executions.retain(|execution| execution.fingerprint != fingerprint);

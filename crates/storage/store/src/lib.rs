@@ -58,7 +58,7 @@ pub use file_source::open_as_source;
 pub use instances::{Instances, Stores};
 pub use local::{GrowingBlob, LocalCache, LocalFiles, LocalStore, PinnedBlob, Spool};
 pub use offline::WithOffline;
-pub use provenance::{Provenance, Reused};
+pub use provenance::{MadeWith, Provenance, ResolvedTag, Reused};
 pub use queue::{EntryKind, OnAdded, QueueEntry, QueueStore, RetainedSpace};
 pub use record_store::{Records, Section};
 pub use records::{Namespace, Record, RecordName};
@@ -70,4 +70,4 @@ pub use trees::{
     CachedPages, MAX_MESSAGE_BYTES, PRESENCE_TTL, Subtree, Totals, TreeCache, TreeError,
     TreePresence, Trees, Walk,
 };
-pub use trusted::{TrustCutoff, Trusted};
+pub use trusted::{TrustCutoff, Trusted, Withdrawal};

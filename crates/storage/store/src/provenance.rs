@@ -59,6 +59,45 @@ pub struct Provenance {
     /// contain that path, so the result is a miss if the cache's setting differs.
     #[prost(bool, tag = "12")]
     pub has_unique_exec_root: bool,
+    /// What the action ran with, besides what its digest covers. An uploaded result lacks it, and
+    /// so does one from 0.7.0 or earlier.
+    #[prost(message, optional, tag = "13")]
+    pub made_with: Option<MadeWith>,
+}
+
+/// The tools and the image of an execution. It is empty for an action that names its image by
+/// digest. This message is a stored format.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct MadeWith {
+    /// The id of the worker's toolset in `bbb-inventory`; 0 if the action names an image.
+    #[prost(fixed64, tag = "1")]
+    pub toolset: u64,
+    /// How many tools that toolset had.
+    #[prost(uint32, tag = "2")]
+    pub tools: u32,
+    /// The pool that the action names; empty for none.
+    #[prost(string, tag = "3")]
+    pub pool: String,
+    /// Set if a tag has named the image.
+    #[prost(message, optional, tag = "4")]
+    pub tag: Option<ResolvedTag>,
+}
+
+/// The image that a tag has named. This message is a stored format.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ResolvedTag {
+    /// The action's instance.
+    #[prost(string, tag = "1")]
+    pub instance: String,
+    /// The reference with the tag.
+    #[prost(string, tag = "2")]
+    pub reference: String,
+    /// The worker's architecture, in the spelling of OCI.
+    #[prost(string, tag = "3")]
+    pub architecture: String,
+    /// The hash of the manifest for that architecture.
+    #[prost(bytes = "vec", tag = "4")]
+    pub manifest: Vec<u8>,
 }
 
 /// Where a reused result comes from. This message is a stored format.

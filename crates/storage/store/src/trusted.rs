@@ -28,25 +28,45 @@ pub trait TrustCutoff: Send + Sync + fmt::Debug {
         UNIX_EPOCH
     }
 
-    /// Whether all results with this provenance are distrusted regardless of their age, as under a
-    /// shortcut ban.
-    async fn is_withdrawn(&self, _writer: &Provenance) -> bool {
-        false
+    /// Why all results with this provenance are distrusted regardless of their age, if they are.
+    async fn withdrawal(&self, _writer: &Provenance) -> Option<Withdrawal> {
+        None
     }
 }
 
+/// Why a result is not served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Withdrawal {
+    /// It was made with this tool, setting or image, which the workers no longer have.
+    ToolChanged(Arc<str>),
+    /// Any other reason, such as a shortcut ban.
+    Other,
+}
+
+type ToolChangeReport = Box<dyn Fn(Digest, Arc<str>) + Send + Sync>;
+
 /// Records when each result is written, and serves only those written at or after a cutoff. Deletes
 /// nothing.
-#[derive(Debug)]
 pub struct Trusted {
     results: Arc<dyn ActionCache>,
     cutoff: Arc<dyn TrustCutoff>,
+    on_changed_tool: ToolChangeReport,
 }
 
 impl Trusted {
     /// Wraps `results`.
     pub fn new(results: Arc<dyn ActionCache>, cutoff: Arc<dyn TrustCutoff>) -> Self {
-        Self { results, cutoff }
+        Self { results, cutoff, on_changed_tool: Box::new(|_, _| ()) }
+    }
+
+    /// Calls `report` with each action whose result is withheld because of a changed tool, and with
+    /// that tool.
+    #[must_use]
+    pub fn on_changed_tool(
+        self,
+        report: impl Fn(Digest, Arc<str>) + Send + Sync + 'static,
+    ) -> Self {
+        Self { on_changed_tool: Box::new(report), ..self }
     }
 }
 
@@ -57,10 +77,16 @@ impl ActionCache for Trusted {
         let Some(mut result) = self.results.get(action).await? else { return Ok(None) };
         let writer = Provenance::of(&result).unwrap_or_default();
         let cutoff = self.cutoff.current().await.max(self.cutoff.for_writer(&writer));
-        if written_at(&result).unwrap_or(UNIX_EPOCH) < cutoff
-            || self.cutoff.is_withdrawn(&writer).await
-        {
-            tracing::debug!(%action, "Result is distrusted; reporting a miss");
+        let withdrawal = if written_at(&result).unwrap_or(UNIX_EPOCH) < cutoff {
+            Some(Withdrawal::Other)
+        } else {
+            self.cutoff.withdrawal(&writer).await
+        };
+        if let Some(withdrawal) = withdrawal {
+            tracing::debug!(%action, ?withdrawal, "Result is distrusted; reporting a miss");
+            if let Withdrawal::ToolChanged(tool) = withdrawal {
+                (self.on_changed_tool)(action, tool);
+            }
             return Ok(None);
         }
         write_time::remove(Arc::make_mut(&mut result));
@@ -73,6 +99,12 @@ impl ActionCache for Trusted {
         let written = original.map(|writer| UNIX_EPOCH + Duration::from_millis(writer.written_ms));
         write_time::set(&mut result, written.unwrap_or_else(SystemTime::now));
         self.results.put(action, result).await
+    }
+}
+
+impl fmt::Debug for Trusted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Trusted").field("results", &self.results).finish_non_exhaustive()
     }
 }
 

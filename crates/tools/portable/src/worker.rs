@@ -22,9 +22,7 @@ use bbb_lifecycle::TaskGroup;
 use bbb_process_sandbox::ProcessSandbox;
 use bbb_sandbox_api::Sandbox;
 use bbb_scheduler::{Demand, WorkerOffer};
-use bbb_worker::{
-    HostTools, LocalExecutor, Settings, default_prefetch, host_tools, stop_inheritance,
-};
+use bbb_worker::{LocalExecutor, Settings, default_prefetch, stop_inheritance, tool_reporter};
 use tracing_subscriber::EnvFilter;
 
 pub(crate) use flags::Args;
@@ -71,13 +69,11 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
     let offer = WorkerOffer {
         platform,
         capacity,
-        tools: host_tools(Path::new("/usr")),
         prefetch: default_prefetch(slots),
         ..WorkerOffer::of(name.as_str(), slots)
     };
     let mut settings = settings(&name, &disk)?;
     settings.offered = offer.platform.clone();
-    settings.host_tools = Some(HostTools::follow("/usr".into(), HostTools::INTERVAL, &tasks));
     settings.memory_bytes = capacity.memory_bytes;
     let xcodes = args.xcodes();
     for xcode in xcodes.list() {
@@ -99,6 +95,10 @@ async fn serve(
     args: &Args,
 ) -> anyhow::Result<()> {
     let [slots, cleaning] = ["worker", "cleaning"].map(TaskGroup::new);
+    let leader = external.leader(offer.clone());
+    let reporter = tool_reporter(&offer, Arc::clone(&sandbox), vec!["/usr".into()], leader);
+    settings.tools = Some(Arc::clone(&reporter.recorder));
+    reporter.spawn(&cleaning);
     let coordinator = external.coordinator(&mut settings, Arc::clone(&disk), TREES_BYTES);
     let mut local = LocalExecutor::new(settings, coordinator, sandbox, &cleaning)
         .context("cannot set up the worker")?

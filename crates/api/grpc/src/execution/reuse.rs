@@ -3,9 +3,9 @@
 //! too.
 //!
 //! The command's history only supplies candidates. The result comes from the caller's own action
-//! cache, so scopes, distrust and expiry apply as to any hit. The result's provenance, which only a
-//! cluster member's worker writes, must carry the fingerprint that the read set has in the new
-//! tree. After any fault or timeout the action is executed normally.
+//! cache, so scopes, distrust, expiry and changed tools apply as to any hit. The result's
+//! provenance, which only a cluster member's worker writes, must carry the fingerprint that the
+//! read set has in the new tree. After any fault or timeout the action is executed normally.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -13,17 +13,13 @@ use bbb_access::Removals;
 use bbb_action_diff::changed_paths;
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
-use bbb_platform::{Routing, routing};
 use bbb_reads::{CommandKey, ReadSetHistory, RecordedExecution};
 use bbb_reapi::ToProto as _;
-use bbb_scheduler::{Dispatch, LayerUse, Submission, WorkerOffer};
+use bbb_scheduler::{LayerUse, Submission};
 use bbb_store::{Instances, Provenance, Result, Reused, Scoped, Stores, WithOffline, blocking};
 use bbb_sync::with_causes;
 use bbb_tracker::{NotReused, ReusableResult};
-use tokio::{
-    sync::{Mutex, Semaphore},
-    time::{Instant, timeout},
-};
+use tokio::{sync::Semaphore, time::timeout};
 
 use super::loaded::LoadedAction;
 
@@ -32,9 +28,6 @@ const STEP_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How many read sets are decoded at once. The largest takes about 15 MB.
 const CONCURRENT_READ_SETS: usize = 16;
-
-/// How long the list of workers is cached.
-const OFFERS_TTL: Duration = Duration::from_secs(1);
 
 /// After this many executions in a row that looked at all their sources, reuse is unlikely, so a
 /// command's reads are recorded only once in `RESAMPLE_EVERY` executions, to notice when that
@@ -67,10 +60,8 @@ pub trait ReuseBans: Send + Sync + fmt::Debug {
 pub struct Reuse {
     pub(super) mode: ReuseMode,
     instances: Arc<Instances>,
-    dispatch: Arc<dyn Dispatch>,
     bans: Arc<dyn ReuseBans>,
     decode_permits: Semaphore,
-    offers: Mutex<Option<(Instant, Vec<WorkerOffer>)>>,
 }
 
 /// An action that has missed the cache.
@@ -85,15 +76,10 @@ pub(super) struct CacheMiss<'a> {
 }
 
 impl Reuse {
-    /// Reuses results of `instances` that a worker of `dispatch` could have given.
-    pub fn new(
-        mode: ReuseMode,
-        instances: Arc<Instances>,
-        dispatch: Arc<dyn Dispatch>,
-        bans: Arc<dyn ReuseBans>,
-    ) -> Self {
+    /// Reuses results of `instances`.
+    pub fn new(mode: ReuseMode, instances: Arc<Instances>, bans: Arc<dyn ReuseBans>) -> Self {
         let decode_permits = Semaphore::new(CONCURRENT_READ_SETS);
-        Self { mode, instances, dispatch, bans, decode_permits, offers: Mutex::default() }
+        Self { mode, instances, bans, decode_permits }
     }
 
     /// A reusable result for the action, or the reason why there is none.
@@ -192,9 +178,6 @@ impl Reuse {
         let mut provenance = Provenance::of(&result).unwrap_or_default();
         let scope = submission.key.restrictions.scope.as_deref().unwrap_or_default();
         let command = command.id();
-        if !self.has_worker(&execution.tools, submission).await {
-            return Ok(Err(NotReused::OtherTools));
-        }
         let has_matching_provenance =
             provenance.read_facts == execution.fingerprint && provenance.reused.is_none();
         if !has_matching_provenance || removals.is_removed(submission.key.action, &result).await? {
@@ -204,32 +187,6 @@ impl Reuse {
         provenance.reused = Some(Reused { original, command, scope: scope.to_owned() });
         provenance.attach(Arc::make_mut(&mut result));
         Ok(Ok(ReusableResult { original: execution.action, result, changes: Vec::new() }))
-    }
-
-    /// Whether a worker with these [tools](RecordedExecution::tools) could run `submission` now.
-    /// `tools` identifies the host's tools or default image. It is empty if the action pins its own
-    /// image, and then any worker will do.
-    async fn has_worker(&self, tools: &str, submission: &Submission) -> bool {
-        if tools.is_empty() {
-            return true;
-        }
-        let mut offers = self.offers.lock().await;
-        if offers.as_ref().is_none_or(|(at, _)| at.elapsed() > OFFERS_TTL) {
-            let workers = self.dispatch.snapshot().await.map(|it| it.workers).unwrap_or_default();
-            *offers = Some((Instant::now(), workers.into_iter().map(|it| it.offer).collect()));
-        }
-        let offers = || offers.iter().flat_map(|(_, offers)| offers);
-        // A hint, such as `resources:cpu`, restricts the choice only if some worker offers it.
-        let restricts = |&(name, value): &(&str, &str)| {
-            routing(name, value) != Routing::IfOffered
-                || offers().any(|offer| offer.satisfies((name, value)))
-        };
-        let required: Vec<_> = submission.requirement.iter().filter(restricts).collect();
-        offers().any(|offer| {
-            offer.tools == tools
-                && required.iter().all(|pair| offer.satisfies(*pair))
-                && offer.platform.refusal_reason(&submission.requirement).is_none()
-        })
     }
 }
 

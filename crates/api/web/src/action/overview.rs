@@ -51,7 +51,6 @@ struct OverviewView<'a> {
 #[derive(Serialize)]
 struct ResultProvenance {
     image: Option<String>,
-    host_tools: Option<String>,
     persistent_worker: Option<String>,
 }
 
@@ -63,11 +62,7 @@ impl ResultProvenance {
             viewed.result.as_ref().filter(|_| !viewed.row.as_ref().is_some_and(ActionRow::failed));
         let text =
             |name| worker_text(&result?.execution_metadata.as_ref()?.auxiliary_metadata, name);
-        Self {
-            image: text("image"),
-            host_tools: text("host_tools"),
-            persistent_worker: text("persistent_worker"),
-        }
+        Self { image: text("image"), persistent_worker: text("persistent_worker") }
     }
 }
 
@@ -273,7 +268,6 @@ fn details(viewed: &ViewedAction, made_with: &ResultProvenance) -> KeyValues {
     let as_code = |text: &Option<String>| text.as_ref().map(|text| html! { code { (text) } });
     pairs
         .optional("Image", as_code(&made_with.image))
-        .optional("Tools of the host", as_code(&made_with.host_tools))
         .optional("Persistent worker", made_with.persistent_worker.as_deref())
         .row("Instance", &viewed.address.instance)
         .row("Digest", html! { code { (digest.hex()) wbr; "/" (digest.size_bytes()) } })

@@ -53,6 +53,7 @@ pub(crate) fn miss_label(reason: MissReason) -> &'static str {
         MissReason::Skipped => "Cache skipped",
         MissReason::FailedBefore => "Failed before",
         MissReason::Concurrent => "Still running",
+        MissReason::Tools => "Tools changed",
         MissReason::Unknown => "Not known",
     }
 }

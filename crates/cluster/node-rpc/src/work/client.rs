@@ -140,6 +140,17 @@ impl Work for WorkClient {
                 let answer = self.call::<_, _, proto::SnapshotResponse>(path, request).await;
                 answer.map(WorkResponse::Snapshot)
             }
+            WorkRequest::Tools(report) => {
+                let path = "/bbb.peer.v1.Work/ReportTools";
+                let request =
+                    proto::ToolReport { encoded: report.encode_to_vec().into(), offer: None };
+                let answer =
+                    self.peer.call(self.peer.force_permits(), path, request, REQUEST_TIMEOUT);
+                let proto::ToolAnswer { encoded } = answer.await.map_err(work_error)?;
+                let answer = Message::decode(encoded)
+                    .map_err(|_| malformed(bbb_work_wire::Malformed("answer")))?;
+                Ok(WorkResponse::Tools(answer))
+            }
         }
     }
 }

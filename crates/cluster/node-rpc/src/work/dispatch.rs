@@ -13,6 +13,7 @@ use std::{
 };
 
 use bbb_dyn_async::dyn_async;
+use bbb_inventory::{Answer, Keeper, Leader, Report};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, MemberId};
 use bbb_scheduler::{
@@ -42,6 +43,8 @@ pub struct WorkSettings {
     pub table: TableLimits,
     /// Creates a scheduler each time this node becomes the leader.
     pub scheduler: MakeScheduler,
+    /// Keeps the inventory of tools while this node is the leader.
+    pub inventory: Option<Arc<Keeper>>,
     /// The source of operation ids and wall-clock time.
     pub ids: Arc<dyn Ids>,
 }
@@ -51,6 +54,7 @@ impl Default for WorkSettings {
         Self {
             table: TableLimits::default(),
             scheduler: Arc::new(|tasks| Scheduler::start(tasks, Limits::default())),
+            inventory: None,
             ids: Arc::new(SystemIds),
         }
     }
@@ -77,8 +81,8 @@ impl ClusterDispatch {
         transport: Arc<dyn Transport>,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        let WorkSettings { table, scheduler, ids } = settings;
-        let terms = SchedulerTerms::follow(view.clone(), scheduler, group);
+        let WorkSettings { table, scheduler, inventory, ids } = settings;
+        let terms = SchedulerTerms::follow(view.clone(), scheduler, inventory, group);
         let (requests, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let accepting = AcceptingTask::new(
             table,
@@ -260,6 +264,16 @@ impl ClusterDispatch {
 }
 
 #[dyn_async]
+impl Leader for ClusterDispatch {
+    async fn exchange(&self, report: Report) -> Option<Answer> {
+        match self.call_scheduler(WorkRequest::Tools(report)).await {
+            Ok(WorkResponse::Tools(answer)) => Some(answer),
+            _ => None,
+        }
+    }
+}
+
+#[dyn_async]
 impl Work for ClusterDispatch {
     async fn operations(&self) -> Result<StreamEnds<ToScheduler, FromScheduler>, WorkError> {
         self.terms.operations(/* is_for_peer */ true)
@@ -286,7 +300,7 @@ impl Work for ClusterDispatch {
             }
             WorkRequest::Cancel(id) => self.request(|reply| Request::Cancel(id, reply)).await,
             WorkRequest::Forget(id) => self.request(|reply| Request::Forget(id, reply)).await,
-            WorkRequest::List(..) | WorkRequest::Snapshot(_) => {
+            WorkRequest::List(..) | WorkRequest::Snapshot(_) | WorkRequest::Tools(_) => {
                 return self.terms.unary(work_request).await;
             }
         };

@@ -13,6 +13,7 @@ use bbb_work_wire::{
     read,
 };
 use futures::{StreamExt as _, stream::BoxStream};
+use prost::Message;
 use tokio::time;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -137,6 +138,20 @@ impl work_server::Work for WorkService {
         let work_request = WorkRequest::Snapshot(request.into_inner().scaled_pool);
         match self.work.unary(work_request).await.map_err(to_status)? {
             WorkResponse::Snapshot(snapshot) => Ok(Response::new(snapshot.into())),
+            _ => Err(mismatched_response()),
+        }
+    }
+
+    async fn report_tools(
+        &self,
+        request: Request<proto::ToolReport>,
+    ) -> Result<Response<proto::ToolAnswer>, Status> {
+        let report = Message::decode(request.into_inner().encoded);
+        let report = report.map_err(|_| malformed(Malformed("report")))?;
+        match self.work.unary(WorkRequest::Tools(report)).await.map_err(to_status)? {
+            WorkResponse::Tools(answer) => {
+                Ok(Response::new(proto::ToolAnswer { encoded: answer.encode_to_vec().into() }))
+            }
             _ => Err(mismatched_response()),
         }
     }

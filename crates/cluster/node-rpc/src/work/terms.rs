@@ -6,6 +6,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use bbb_inventory::{Keeper, Leader as _};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::ClusterView;
 use bbb_scheduler::{
@@ -30,6 +31,7 @@ pub type MakeScheduler = Arc<dyn Fn(&TaskGroup) -> Arc<Scheduler> + Send + Sync>
 /// Holds this node's current term, if any.
 pub(super) struct SchedulerTerms {
     current: watch::Sender<Option<Term>>,
+    inventory: Option<Arc<Keeper>>,
     pub(super) contact: SchedulerContact,
 }
 
@@ -44,10 +46,14 @@ impl SchedulerTerms {
     pub(super) fn follow(
         view: watch::Receiver<Arc<ClusterView>>,
         make: MakeScheduler,
+        inventory: Option<Arc<Keeper>>,
         group: &TaskGroup,
     ) -> Arc<Self> {
-        let terms =
-            Arc::new(Self { current: watch::Sender::new(None), contact: SchedulerContact::new() });
+        let terms = Arc::new(Self {
+            current: watch::Sender::new(None),
+            inventory,
+            contact: SchedulerContact::new(),
+        });
         if is_leader(&view.borrow()) {
             terms.begin(&make);
         }
@@ -89,6 +95,9 @@ impl SchedulerTerms {
         tracing::info!("This node is now the cluster's scheduler");
         let tasks = TaskGroup::new("term");
         let scheduler = make(&tasks);
+        if let Some(inventory) = &self.inventory {
+            inventory.lead(&tasks);
+        }
         self.current.send_replace(Some(Term { scheduler, tasks }));
     }
 
@@ -154,6 +163,14 @@ impl SchedulerTerms {
                 Ok(Some(_)) => scheduler.forget(id).await.map(|()| WorkResponse::Done(true)),
                 Err(error) => Err(error),
             },
+            WorkRequest::Tools(report) => {
+                let inventory = self.inventory.as_ref().ok_or(WorkError::NotScheduler)?;
+                inventory
+                    .exchange(report)
+                    .await
+                    .map(WorkResponse::Tools)
+                    .ok_or(DispatchError::Stopped)
+            }
             // Only the table of an accepting node answers lookups.
             WorkRequest::Find(_) => Ok(WorkResponse::Found(None)),
         }

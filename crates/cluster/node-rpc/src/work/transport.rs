@@ -103,6 +103,8 @@ pub enum WorkRequest {
     List(OperationFilter, Page),
     /// Summarize the state of the node's scheduler; for an autoscaler, with the name of its pool.
     Snapshot(Option<String>),
+    /// Add a report to the leader's inventory of tools.
+    Tools(bbb_inventory::Report),
 }
 
 /// The response to a [`WorkRequest`].
@@ -116,6 +118,8 @@ pub enum WorkResponse {
     Listing(Listing),
     /// The scheduler's summary.
     Snapshot(Snapshot),
+    /// The answer to a report about tools.
+    Tools(bbb_inventory::Answer),
 }
 
 /// Why a [`Work`] call failed.

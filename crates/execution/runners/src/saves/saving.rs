@@ -6,12 +6,16 @@ use std::{
     time::Duration,
 };
 
+use bbb_digest::{Digest, Function};
+use bbb_inventory::ToolList;
 use bbb_platform::decimal::format_bytes;
 use bbb_sync::lock;
 use bbb_worker::{
     CallRunner as _, Error,
     parts::{SANDBOX_GRACE, blocking_io, within},
 };
+use bytes::Bytes;
+use prost::Message as _;
 use tokio::{sync::oneshot, time};
 
 use super::{Description, SaveReport, StoredSave, now_ms, snapshot::Snapshot};
@@ -24,6 +28,8 @@ const UPLOAD_WAIT: Duration = Duration::from_secs(1);
 const MAX_UPLOADS: usize = 8;
 
 const WHAT: &str = "save a runner";
+
+const OUTDATED: &str = "the image or the worker's tools have changed during the job";
 
 const WITHDRAWN: &str =
     "the runner descends from a save that was removed or renewed; --fresh gives a new one";
@@ -41,7 +47,7 @@ impl Call {
         } else if !entry.secret_values.is_empty() {
             Some("the runner has had a secret, which its files may hold".into())
         } else if entry.is_outdated {
-            Some("the image or the worker's tools have changed during the job".into())
+            Some(OUTDATED.into())
         } else if runner.lineage.has_failed_call_of_other_job {
             let why = "a call of an earlier job has failed in this runner";
             Some(format!("{why}; the next job gets a new one"))
@@ -60,10 +66,18 @@ impl Call {
     async fn copy_and_store(&self, runner: &mut Runner) -> Result<String, Error> {
         let unfinished = Arc::clone(&self.runners.uploads);
         let snapshot = self.snapshot(runner).await?;
+        let tools = match self.prepared.host_tools() {
+            Some(tool_use) => {
+                let tools = tool_use.finish_with_tools().await;
+                let tools = tools.ok_or_else(|| Error::fault(WHAT, OUTDATED))?;
+                Some(Bytes::from(ToolList { tools }.encode_to_vec()))
+            }
+            None => None,
+        };
         let (key, size) = (self.own_key(), format_bytes(snapshot.size.disk_bytes));
         let mut line = format!("storing the save {key} of {size} in the background");
         let absent = snapshot.absent.first().cloned();
-        let storing = self.store(snapshot, &runner.lineage);
+        let storing = self.store(snapshot, tools, &runner.lineage);
         let storing =
             within("storing a save", self.runners.worker.settings.upload_deadline, storing);
         let (sender, outcome) = oneshot::channel();
@@ -110,10 +124,15 @@ impl Call {
     fn store(
         &self,
         snapshot: Snapshot,
+        tools: Option<Bytes>,
         lineage: &Lineage,
     ) -> impl Future<Output = Result<String, Error>> + use<> {
         let is_made = |path: &&String| !snapshot.absent.contains(&normalized(path.as_ref()));
+        let tools = tools.map(|list| (Digest::of(Function::Sha256, &list), list));
         let description = Description {
+            tools: tools
+                .as_ref()
+                .map(|(digest, _)| format!("{}/{}", digest.hex().as_str(), digest.size_bytes())),
             saved_ms: now_ms(),
             begun_ms: lineage.begun_ms,
             action: self.action_mark(),
@@ -126,7 +145,10 @@ impl Call {
         let damage_check = self.prepared.damage_check.clone();
         async move {
             let (folder, size) = (Arc::clone(&snapshot.folder), snapshot.size);
-            let (digests, blobs) = blocking_io(WHAT, move || snapshot.hash()).await?;
+            let (digests, mut blobs) = blocking_io(WHAT, move || snapshot.hash()).await?;
+            if let Some((digest, list)) = tools {
+                blobs.add(digest, list);
+            }
             damage_check.check()?;
             let upload = blobs.missing(&stores, &runners.worker.settings).await?;
             let [all, sent] = [size.disk_bytes, upload.size_bytes()].map(format_bytes);

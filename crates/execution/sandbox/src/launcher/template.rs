@@ -6,10 +6,12 @@
 //! and unmounts [`FOLDERS`] (see `mounts`). Most mounts are thus created only once, and the rest of
 //! the host is not mounted at all.
 
+use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
@@ -22,7 +24,7 @@ use super::mount_paths::{
 };
 use super::top_layer::{self, FuseDevice, MountedLayer};
 use super::{containers, devices, hiding};
-use crate::hidden::HiddenPaths;
+use crate::descriptors;
 use crate::message::Settings;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 
@@ -47,6 +49,8 @@ const ACCOUNT_FILES: [(&str, &str); 2] = [
 /// The shared root file system, whose mount namespace each action copies.
 pub(crate) struct RootTemplate {
     folders: Vec<PathBuf>,
+    /// The tool folders that are overlays.
+    overlays: Vec<PathBuf>,
     /// Whether [`devices::OPTIONAL`] is mounted.
     has_devices: bool,
     /// Whether actions can run containers.
@@ -99,7 +103,7 @@ impl RootTemplate {
         )
         .during(SetupStep::MountRoot)?;
         let base = Path::new(base);
-        populate_root(base, &sources, &settings.hidden_paths)?;
+        let overlays = populate_root(base, &sources, settings)?;
         if settings.containers {
             containers::mount_host_sysfs(base)?;
         }
@@ -120,6 +124,7 @@ impl RootTemplate {
         set_attributes(Path::new("/"), libc::MOUNT_ATTR_RDONLY | libc::MOUNT_ATTR_NOSUID)?;
         Ok(RootTemplate {
             folders: settings.folders.clone(),
+            overlays,
             has_devices: !settings.devices.is_empty(),
             has_containers: settings.containers,
             fuse,
@@ -130,6 +135,21 @@ impl RootTemplate {
             host_user: identity.host_user,
             input_owner: identity.input_owner,
         })
+    }
+
+    /// See [`Settings::tool_folders`].
+    pub(super) fn send_overlays(
+        &self,
+        tool_folders: &[PathBuf],
+        node: &UnixStream,
+    ) -> Result<(), SetupError> {
+        if !tool_folders.is_empty() {
+            let is_overlay = |folder| u8::from(self.overlays.contains(folder));
+            let flags: Vec<_> = tool_folders.iter().map(is_overlay).collect();
+            let root = open_path(Path::new("/"), SetupStep::MountRoot)?;
+            descriptors::send(node, &flags, &[root]).during(SetupStep::MountRoot)?;
+        }
+        Ok(())
     }
 
     /// Translates a path of the node to its location under [`FOLDERS`].
@@ -217,12 +237,12 @@ impl MountSources {
     }
 }
 
-/// Fills the new root at `base`.
+/// Fills the new root at `base`. Returns the tool folders that have become overlays.
 fn populate_root(
     base: &Path,
     sources: &MountSources,
-    hidden: &HiddenPaths,
-) -> Result<(), SetupError> {
+    settings: &Settings,
+) -> Result<Vec<PathBuf>, SetupError> {
     for folder in ["dev", "etc", "proc", CGROUP_ROOT, "tmp", "build", "var", "run", FOLDERS] {
         make_folder(&inside(base, Path::new(folder)))?;
     }
@@ -234,12 +254,21 @@ fn populate_root(
     for (path, content) in ACCOUNT_FILES {
         fs::write(inside(base, Path::new(path)), content).during(SetupStep::SystemFolder)?;
     }
+    let mut overlays = Vec::new();
     for (path, source) in &sources.system {
-        mount_system(&inside(base, path), source).map_err(|error| error.about(path.display()))?;
+        let target = inside(base, path);
+        if let SystemEntry::Folder(folder) = source
+            && settings.tool_folders.contains(path)
+            && mount_tool_overlay(base, folder, &target).is_ok()
+        {
+            overlays.push(path.clone());
+        } else {
+            mount_system(&target, source).map_err(|error| error.about(path.display()))?;
+        }
     }
     // It exists already, unless nothing of it is shown.
     let _ = fs::create_dir(base.join("opt"));
-    hiding::mount(base, hidden)?;
+    hiding::mount(base, &settings.hidden_paths)?;
     // Absolute links are fine: they are followed in the finished root.
     let _ = symlink("/tmp", base.join("var/tmp"));
     devices::populate(&base.join("dev"))?;
@@ -252,7 +281,24 @@ fn populate_root(
         make_folder(&target)?;
         mount_folder(folder, &target)?;
     }
-    Ok(())
+    Ok(overlays)
+}
+
+/// Fails before Linux 5.11, and for a folder with mounts below it.
+fn mount_tool_overlay(base: &Path, folder: &OwnedFd, target: &Path) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    // An overlay without an upper layer needs two lower ones, and this mount point stays empty.
+    let empty = base.join("proc");
+    let options =
+        format!("userxattr,xino=off,lowerdir={}:{}", descriptor_path(folder), empty.display());
+    let flags = MountFlags::RDONLY | MountFlags::NOSUID;
+    Ok(rustix::mount::mount(
+        "overlay",
+        target,
+        "overlay",
+        flags,
+        CString::new(options)?.as_c_str(),
+    )?)
 }
 
 /// Keeps the mode and the time, which tools compare with those of their caches.

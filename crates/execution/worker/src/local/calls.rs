@@ -120,6 +120,7 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
         loaded.options.network = Some(network.is_ok());
         let mut prepared = self.stager.stage(loaded, report).await?;
         prepared.network = network.unwrap_or(Network::Loopback);
+        prepared.begin_tool_use(&self.settings).await?;
         let fetched = clock.now();
         let call = StagedCall { prepared, tree, grant, network_refusal, report: report.clone() };
         let EndedCall { finished, live_logs } = runners.run(call).await?;

@@ -31,8 +31,7 @@ pub(crate) fn measurement(exit: &Exit) -> Measurement {
 /// The `texts` that have a value are added:
 /// - `source` is the file that the command compiled: a cache lookup reads no command, and has no
 ///   other way to learn it.
-/// - `image` is the reference by digest of the image that it ran in; without one, `host_tools` is
-///   the fingerprint of the worker's tools.
+/// - `image` is the reference by digest of the image that it ran in.
 /// - `persistent_worker` says whether one ran an action that asked for it, or why none did.
 /// - `input_layer` is `used` if it ran below the layer of `--reuse` or `--lazy_inputs`.
 /// - `input_times` is `distinct` unless all inputs had the same time.

@@ -29,22 +29,15 @@ impl LoadedAction {
         }
     }
 
-    /// Only a recording with a fingerprint can be reused. That takes known `tools`, and no linked
-    /// output.
-    fn recording(
-        &self,
-        reads: &ReadSet,
-        tools: Option<String>,
-        has_linked_output: bool,
-    ) -> Recording {
+    /// Only a recording with a fingerprint can be reused. A linked output rules that out.
+    fn recording(&self, reads: &ReadSet, has_linked_output: bool) -> Recording {
         let command = self.command_key();
-        let fingerprint = (tools.as_deref().filter(|_| !has_linked_output))
-            .map(|tools| reads.fingerprint(&self.inputs, command, tools));
+        let is_reusable = !has_linked_output && !self.options.forbids_reuse;
+        let fingerprint = is_reusable.then(|| reads.fingerprint(&self.inputs, command, ""));
         Recording {
             command,
             input_root: self.action.input_root,
             reads: reads.encode().into(),
-            tools: tools.unwrap_or_default(),
             saw_all_sources: reads.has_all_sources(&self.inputs),
             fingerprint: fingerprint.unwrap_or_default(),
         }
@@ -105,7 +98,7 @@ pub(crate) async fn run(
         let why = format!("the command {how} after it had waited {waited:.1?} for lazy inputs");
         finished.retry_without_layer(why, settings)?;
     }
-    let RecordedRun { has_linked_output, recording } = finished.record(reads, settings).await?;
+    let RecordedRun { has_linked_output, recording } = finished.record(reads).await?;
     finished.recording = recording.map(Arc::new);
     // Collecting such outputs, or keeping the exec root, needs inputs that are not fetched yet.
     if has_linked_output || finished.is_kept(settings) {
@@ -129,34 +122,19 @@ impl FinishedCommand {
         Ok(())
     }
 
-    async fn record(&self, mut reads: ReadSet, settings: &Settings) -> Result<RecordedRun, Error> {
+    async fn record(&self, mut reads: ReadSet) -> Result<RecordedRun, Error> {
         let ExecRoot::Overlay { upper, .. } = self.prepared.root.clone() else {
             return Ok(RecordedRun::default());
         };
         let loaded = Arc::clone(&self.prepared.loaded);
         let has_passed = self.exit.has_passed();
-        let tools = self.tools_identity(settings).filter(|_| !loaded.options.forbids_reuse);
         blocking("record the reads", move || {
             let has_linked_output = loaded.has_linked_output(&upper);
             loaded.add_own_reads(&mut reads);
             let recording = (has_passed && !reads.has_overflowed())
-                .then(|| loaded.recording(&reads, tools, has_linked_output));
+                .then(|| loaded.recording(&reads, has_linked_output));
             Ok(RecordedRun { has_linked_output, recording })
         })
         .await
-    }
-
-    /// Identifies the tools that the action's digest does not cover: the host's, or the default
-    /// image. Empty if the action names its own image by digest. `None` rules out reuse: the host's
-    /// tools are unknown, or the image is named by a tag, which may move.
-    fn tools_identity(&self, settings: &Settings) -> Option<String> {
-        let has_digest = |image: &&String| image.contains("@sha256:");
-        if self.prepared.image.is_none() {
-            return self.prepared.host_tools().filter(|tools| !tools.is_empty()).map(str::to_owned);
-        }
-        match &self.prepared.loaded.options.image {
-            Some(own_image) => has_digest(&own_image).then(String::new),
-            None => settings.default_image.as_ref().filter(has_digest).cloned(),
-        }
     }
 }

@@ -129,17 +129,6 @@ impl Connection {
         }));
     }
 
-    /// Reconnects if the offer has other tools, because the scheduler gets an offer only then.
-    /// There is no backoff, so that running tasks stay with the worker. Returns whether it does.
-    pub(super) fn offer_tools(&mut self, tools: String) -> bool {
-        let has_changed = self.offer.tools != tools;
-        if has_changed {
-            self.offer.tools = tools;
-            self.lose(/* was_stable */ true);
-        }
-        has_changed
-    }
-
     /// Sends a report. Returns false if it could not be sent.
     pub(super) fn report(&self, report: FromWorker) -> bool {
         match &self.state {

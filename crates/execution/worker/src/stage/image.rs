@@ -14,6 +14,8 @@ pub struct StagedImage {
     pub manifest: Digest,
     /// Its reference by digest, for the result.
     pub digest_reference: String,
+    /// Set if a tag has named it, and the cluster can resolve that without the client.
+    pub tag: Option<bbb_store::ResolvedTag>,
     /// The folder with its files, in one of the sandbox's folders.
     pub files: PathBuf,
     /// Defaults for the command's environment.

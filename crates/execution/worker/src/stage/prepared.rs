@@ -8,6 +8,7 @@ use std::{
 };
 
 use bbb_digest::Digest;
+use bbb_inventory::ToolUse;
 use bbb_sandbox_api::{ExecRoot, ImageRoot, Network, Sandbox, User};
 use bbb_scheduler::{Staged, Task};
 use bbb_staging::StagedInputs;
@@ -51,8 +52,8 @@ pub struct PreparedAction {
     pub(crate) devices: Option<Arc<DeviceGrant>>,
     /// The network that the command gets.
     pub network: Network,
-    /// The fingerprint of the host's tools when the action was staged.
-    pub(crate) tools_at_start: Option<String>,
+    /// Set from the start of the command, unless the action names an image.
+    pub(crate) tool_use: Option<Arc<ToolUse>>,
     /// The folders of `--sandbox_cache`, if the command gets them.
     pub(crate) cache: Option<Arc<CacheGuard>>,
     /// The action's own folder.
@@ -83,16 +84,16 @@ impl PreparedAction {
             persistent_worker: None,
             devices: None,
             network: Network::Loopback,
-            tools_at_start: None,
+            tool_use: None,
             cache: None,
             folder,
             damage_check,
         }
     }
 
-    /// The fingerprint of the tools with which the command began, unless it runs in an image.
-    pub fn host_tools(&self) -> Option<&str> {
-        self.tools_at_start.as_deref().filter(|_| self.image.is_none())
+    /// The command's use of the host's tools, unless it runs in an image.
+    pub fn host_tools(&self) -> Option<&Arc<ToolUse>> {
+        self.tool_use.as_ref().filter(|_| self.image.is_none())
     }
 
     /// The task as the scheduler sent it.

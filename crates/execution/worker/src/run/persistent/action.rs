@@ -51,6 +51,8 @@ pub(super) struct WorkerKey {
     pub(super) working_directory: OutputPath,
     /// The digest of the image's manifest.
     image: Option<Digest>,
+    /// See [`bbb_inventory::ToolUse::epoch`].
+    host_tools: Option<u64>,
     pub(super) user: User,
     pub(super) sandbox_config: SandboxConfig,
 }
@@ -103,6 +105,7 @@ impl<'a> PersistentAction<'a> {
             environment: prepared.environment().cloned().collect(),
             working_directory: command.working_directory.clone(),
             image: prepared.image.as_ref().map(|image| image.manifest),
+            host_tools: prepared.host_tools().map(|tools| tools.epoch),
             user: prepared.user,
             sandbox_config,
         };
