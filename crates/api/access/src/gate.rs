@@ -211,12 +211,18 @@ impl Gate {
         caller: &Caller,
         instance: &InstanceName,
         invocation: &str,
+        may_replace: bool,
         result: &mut ActionResult,
     ) {
         if self.0.node.is_some() {
             let invocation = invocation.to_owned();
-            Provenance { invocation, is_uploaded: true, ..self.provenance(caller, instance) }
-                .attach(result);
+            Provenance {
+                invocation,
+                is_uploaded: true,
+                may_replace,
+                ..self.provenance(caller, instance)
+            }
+            .attach(result);
         }
     }
 

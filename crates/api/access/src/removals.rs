@@ -22,7 +22,8 @@ pub struct Removals {
     pub(crate) shared: Arc<dyn ActionCache>,
 }
 
-/// An action cache layer that hides the removed results of one scope.
+/// An action cache layer that hides the results of one scope that were removed, or replaced by a
+/// later shared result.
 #[derive(Debug)]
 pub(crate) struct WithoutRemoved {
     pub(crate) scoped: Scoped,
@@ -49,8 +50,13 @@ impl Removals {
         self.shared.put(Scoped::key(REMOVED_SCOPE, key), marker).await?;
         // The exit code is part of the stored format, so that no reader takes this for a success.
         let mut tombstone = ActionResult { exit_code: 1, ..ActionResult::default() };
-        Provenance { scope: REMOVED_SCOPE.to_owned(), ..Provenance::default() }
-            .attach(&mut tombstone);
+        Provenance {
+            scope: REMOVED_SCOPE.to_owned(),
+            may_replace: true,
+            has_replaced: true,
+            ..Provenance::default()
+        }
+        .attach(&mut tombstone);
         self.shared.put(key, tombstone).await?;
         Ok(found.is_some())
     }
@@ -73,10 +79,17 @@ impl ActionCache for WithoutRemoved {
         let Some(result) = self.scoped.get(action).await? else { return Ok(None) };
         // `scoped` can also return the shared result, which the tombstone covers. Only the scope's
         // own results need the marker.
-        let is_of_this_scope = Provenance::of(&result)
-            .is_some_and(|it| *it.reused.map_or(it.scope, |reused| reused.scope) == *self.scope);
-        if is_of_this_scope && self.removals.is_removed(action, &result).await? {
-            return self.removals.shared.get(action).await;
+        let own = Provenance::of(&result).filter(|writer| {
+            *writer.reused.as_ref().map_or(&writer.scope, |reused| &reused.scope) == *self.scope
+        });
+        let Some(own) = own else { return Ok(Some(result)) };
+        let removals = &self.removals;
+        let (is_removed, shared) =
+            tokio::try_join!(removals.is_removed(action, &result), removals.shared.get(action))?;
+        let is_replaced = (shared.as_deref().and_then(Provenance::of))
+            .is_some_and(|shared| shared.may_replace && shared.written_ms > own.written_ms);
+        if is_removed || is_replaced {
+            return Ok(shared);
         }
         Ok(Some(result))
     }

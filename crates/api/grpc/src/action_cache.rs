@@ -8,7 +8,7 @@ use axum::{Router, routing::any};
 use bbb_access::{Caller, Credential, Rights};
 use bbb_port::client;
 use bbb_reapi::{
-    Invalid, RequestMetadata, accept_result, parts,
+    Invalid, MAX_RESULT_BYTES, RequestMetadata, accept_result, parts,
     proto::reapi::{GetActionResultRequest, UpdateActionResultRequest},
 };
 use bbb_store::Provenance;
@@ -22,7 +22,7 @@ use crate::{
     context::{check_decoded_size, instance, request_digest, undecodable},
     inline::{InlineHints, Inlining},
     status::{IntoStatus as _, not_found, permission_denied},
-    wire::{Message, Request, Response},
+    wire::{Message, Request, RequestReader, Response},
 };
 
 /// The full name of the service, as in the paths of its methods.
@@ -30,8 +30,9 @@ pub const NAME: &str = "build.bazel.remote.execution.v2.ActionCache";
 
 /// The routes of the service. Without `client_results` clients may read results but not write any.
 pub fn routes(context: ServiceContext, client_results: bool) -> Router {
+    let wire = RequestReader::new(context.wire.budget().clone(), MAX_RESULT_BYTES);
+    let writer = Arc::new(ServiceContext { wire, ..context.clone() });
     let reader = Arc::new(context);
-    let writer = Arc::clone(&reader);
     Router::new()
         .route(
             &format!("/{NAME}/GetActionResult"),
@@ -127,7 +128,7 @@ async fn store(
     client: Client,
     message: Bytes,
 ) -> Result<Message, Status> {
-    check_decoded_size(parts::UPDATE_ACTION_RESULT, &message)?;
+    parts::check_result(parts::UPDATE_ACTION_RESULT, &message).map_err(Invalid::into_status)?;
     let request = UpdateActionResultRequest::decode(message).map_err(undecodable)?;
     let action =
         request_digest(request.digest_function, "action_digest", request.action_digest.as_ref())?;
@@ -142,7 +143,14 @@ async fn store(
     let tracked = context.tracker.request(instance.clone(), action, metadata, client);
     let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
     let response = context.reply(&result).await?;
-    context.gate.attach_provenance(caller, &instance, &tracked.metadata().invocation, &mut result);
+    let invocation = &tracked.metadata().invocation;
+    context.gate.attach_provenance(
+        caller,
+        &instance,
+        invocation,
+        /* may_replace */ true,
+        &mut result,
+    );
     let upload = context.tracker.upload(tracked, &result);
     stores.action_cache.put(action, result).await.map_err(|error| error.into_status())?;
     if let Some(upload) = upload {

@@ -80,16 +80,23 @@ impl<'a> RequestContext<'a> {
         entry: Entry,
     ) -> impl Future<Output = Result<()>> + use<> {
         let name = record_name(self.tool, key);
-        self.write_result(name.key(), entry.into_result(&name))
+        self.write_result(name.key(), entry.into_result(&name), /* may_replace */ false)
     }
 
-    /// Stores a result with the caller as its writer.
+    /// Stores a result with the caller as its writer; see [`bbb_store::Provenance::may_replace`].
     pub(crate) fn write_result(
         &self,
         key: Digest,
         mut result: ActionResult,
+        may_replace: bool,
     ) -> impl Future<Output = Result<()>> + use<> {
-        self.settings.gate.attach_provenance(&self.caller, &self.instance, "", &mut result);
+        self.settings.gate.attach_provenance(
+            &self.caller,
+            &self.instance,
+            "",
+            may_replace,
+            &mut result,
+        );
         let results = self.stores.action_cache.clone();
         let outage = self.outage.clone();
         async move { Ok(outage.run(Operation::Write, results.put(key, result)).await??) }

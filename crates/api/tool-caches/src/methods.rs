@@ -71,7 +71,12 @@ impl RequestContext<'_> {
         } else {
             self.require(Rights::UPLOAD)?;
             // An empty result is a tombstone: it names no content, so lookups miss.
-            self.write_result(record_name(self.tool, key).key(), ActionResult::default()).await?;
+            self.write_result(
+                record_name(self.tool, key).key(),
+                ActionResult::default(),
+                /* may_replace */ false,
+            )
+            .await?;
         }
         Ok(StatusCode::NO_CONTENT.into_response())
     }

@@ -45,7 +45,7 @@ pub use matching::{
     requirement, routing, satisfies,
 };
 pub use network::forbids_network;
-pub use offer::{implied_offers, parse_pool};
+pub use offer::{implied_offers, offered_capacity, parse_pool};
 pub use options::{ActionOptions, InvalidProperty, Resources, Sharing};
 pub use overrides::{Override, overridden};
 pub use redact::redacted;

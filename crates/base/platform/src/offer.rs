@@ -4,7 +4,9 @@ use crate::{
     internal::{DEDICATED, UNIQUE_EXEC_ROOT},
     matching::{Routing, routing},
     names::{ARCH, ISA, POOL},
+    options::{ActionOptions, InvalidProperty, Resources},
     secrets::TAKES_SECRETS,
+    table::{Rule, rule},
 };
 
 /// The properties that a worker adds to those of its `--platform`, for its `--pool` flags and for
@@ -22,6 +24,20 @@ pub fn implied_offers<'a>(
         .chain(pools.iter().filter(move |pool| is_named(pool)).map(|pool| (POOL, pool.as_str())))
         .chain(is_dedicated.then_some(DEDICATED))
         .chain([TAKES_SECRETS, UNIQUE_EXEC_ROOT])
+}
+
+/// The processors and the memory that a worker offers by the properties with which actions reserve
+/// them, as in `--platform=memory_kb=500000`.
+///
+/// # Errors
+/// If such a property has no valid amount.
+pub fn offered_capacity<'a>(
+    platform: impl Iterator<Item = (&'a str, &'a str)>,
+) -> Result<Resources, InvalidProperty> {
+    let amounts = platform.filter(|(name, _)| matches!(rule(name), Some(Rule::Reserve(_))));
+    let amounts: Vec<_> =
+        amounts.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    Ok(ActionOptions::parse(&amounts)?.estimate)
 }
 
 /// Reads a value of `--pool`.

@@ -140,7 +140,16 @@ pub(crate) const TABLE: &[(&[&str], Rule)] = &[
     (&["runner-crashed-exit-codes", "transient-error-exit-codes", "retry"], Rule::Ignore),
     (&["dockerInit", "dockerUlimits", "dockerDropCapabilities", "dockerUseURandom"], Rule::Ignore),
     (&["linux-sandbox", "fake-hostname", "tmpfs", "sandboxAllowed"], Rule::Ignore),
-    (&["network-enable-ipv6", "enable-vfs", "vfs-prefetch-mode", "use-oci-fetcher"], Rule::Ignore),
+    (
+        &[
+            "network-enable-ipv6",
+            "enable-vfs",
+            "vfs-prefetch-mode",
+            "input-prefetch-mode",
+            "use-oci-fetcher",
+        ],
+        Rule::Ignore,
+    ),
     (&["use-self-hosted-executors", "OriginalPool"], Rule::Ignore),
     (&["debug-disable-measured-task-size", "debug-disable-predicted-task-size"], Rule::Ignore),
     (&["gceMachineType", "EstimatedFreeDiskBytes"], Rule::Ignore),

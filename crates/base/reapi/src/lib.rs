@@ -40,6 +40,6 @@ pub use log::{Channel, LogHost, LogId, LogResource, LogWriteResource};
 pub use metadata::{REQUEST_METADATA_HEADER, RequestMetadata, TICKET_HEADER};
 pub use path::{FileName, OutputPath};
 pub use resource::{BlobResource, Compressor, Resource, UploadResource};
-pub use result::accept_result;
+pub use result::{MAX_RESULT_BYTES, accept_result};
 pub use time::{duration, timestamp, to_duration, to_system_time, to_timestamp};
 pub use tree::{Tree, TreeBuilder};

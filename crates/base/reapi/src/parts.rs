@@ -18,6 +18,9 @@ const MAX_STORED_PARTS: usize = 1 << 20;
 /// The maximum number of parts in an RPC request. 4 MiB holds about 60,000 digests.
 const MAX_REQUEST_PARTS: usize = 100_000;
 
+/// The same for a request with a result. The largest one holds about 200,000 files.
+const MAX_RESULT_PARTS: usize = 250_000;
+
 /// The number of parts allowed regardless of message size. Some empty parts, such as arguments, are
 /// valid.
 const BASE_ALLOWANCE: usize = 10_000;
@@ -89,6 +92,14 @@ pub fn check_stored(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
 /// If there are too many parts. The error names the field `message`.
 pub fn check_request(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
     check(shape, message, MAX_REQUEST_PARTS)
+}
+
+/// Like [`check_request`], for a message that is or holds an `ActionResult`.
+///
+/// # Errors
+/// If there are too many parts. The error names the field `message`.
+pub fn check_result(shape: &Shape, message: &[u8]) -> Result<(), Invalid> {
+    check(shape, message, MAX_RESULT_PARTS)
 }
 
 fn check(shape: &Shape, message: &[u8], limit: usize) -> Result<(), Invalid> {

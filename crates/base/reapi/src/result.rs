@@ -5,6 +5,10 @@ use bbb_digest::Function;
 
 use crate::{Invalid, OutputPath, proto::reapi::ActionResult, required_digest};
 
+/// The size limit of a result from a worker or a client: the message limit between nodes, minus
+/// space for the envelope. A larger result would break every connection that carries it.
+pub const MAX_RESULT_BYTES: usize = 15 << 20;
+
 /// Makes `result` ready to store.
 ///
 /// # Errors

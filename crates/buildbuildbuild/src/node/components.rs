@@ -332,7 +332,7 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
     let devices =
         settings.actions.devices.iter().map(|path| (DEVICE.to_owned(), path.display().to_string()));
     let given: Platform = settings.platform.iter().cloned().chain(devices).collect();
-    Ok(WorkerOffer {
+    let offer = WorkerOffer {
         platform: given.with(
             implied_offers(given.iter(), &settings.placement.pools)
                 .chain(settings.actions.containers.then_some(CONTAINERS)),
@@ -352,5 +352,6 @@ pub(super) fn offer(settings: &Settings) -> anyhow::Result<WorkerOffer> {
             memory_bytes: settings.machine_memory_bytes.saturating_sub(settings.memory_bytes),
         },
         ..WorkerOffer::of(settings.node_name.clone(), slots)
-    })
+    };
+    offer.with_named_capacity().context("--platform")
 }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::OFlags;
+use rustix::fs::{OFlags, Stat};
 use rustix::io::Errno;
 
 use crate::masking::Masker;
@@ -161,6 +161,12 @@ impl Streams {
         }
     }
 
+    /// Whether `file` is one of the pipes.
+    pub fn has_pipe(&self, file: &Stat) -> bool {
+        let pipes = self.streams.iter().filter_map(|stream| rustix::fs::fstat(&stream.pipe).ok());
+        pipes.map(|pipe| (pipe.st_dev, pipe.st_ino)).any(|pipe| pipe == (file.st_dev, file.st_ino))
+    }
+
     /// The first reason why output was lost, if any was.
     pub fn truncation(&self) -> Option<Truncation> {
         self.truncation
@@ -169,6 +175,8 @@ impl Streams {
 
 struct Stream {
     pipe: OwnedFd,
+    /// Shares its flags with the command's descriptor.
+    writer: OwnedFd,
     file: File,
     /// How many more bytes the file may take.
     allowed_bytes: usize,
@@ -198,12 +206,18 @@ impl Stream {
         rustix::fs::fcntl_setfl(&pipe, OFlags::NONBLOCK)?;
         let allowed_bytes =
             usize::try_from(limit_bytes.saturating_sub(metadata.len())).unwrap_or(usize::MAX);
-        Ok((Stream { pipe: pipe.into(), file, allowed_bytes, masker: None }, writer.into()))
+        let writer = OwnedFd::from(writer);
+        let of_command = writer.try_clone()?;
+        Ok((Stream { pipe: pipe.into(), writer, file, allowed_bytes, masker: None }, of_command))
     }
 
     fn copy(&mut self, buffer: &mut Vec<u8>) -> Result<(), Truncation> {
         let failed = |errno: Errno| Truncation::Failed(errno.raw_os_error());
         let mut pending = rustix::io::ioctl_fionread(&self.pipe).map_err(failed)?;
+        if pending > 0 {
+            // A process may have made the pipe non-blocking, and so the writes of all others fail.
+            rustix::fs::fcntl_setfl(&self.writer, OFlags::empty()).map_err(failed)?;
+        }
         while pending > 0 {
             buffer.clear();
             buffer.reserve(CHUNK_BYTES);

@@ -16,6 +16,7 @@
 
 mod affinity;
 mod bridge;
+mod call_watch;
 mod calls;
 mod cgroup_helper;
 mod cgroup_mount;

@@ -198,9 +198,14 @@ pub(crate) fn receive_paused_call(listener: BorrowedFd<'_>) -> io::Result<libc::
     if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(call) }
 }
 
-/// Lets the kernel carry out a paused call. Fails if a signal has interrupted it.
-pub(crate) fn continue_paused_call(listener: BorrowedFd<'_>, id: u64) -> io::Result<()> {
-    let flags = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
+/// Lets the kernel carry out a paused call, or else return 0 without that. Fails if a signal has
+/// interrupted the call.
+pub(crate) fn answer_paused_call(
+    listener: BorrowedFd<'_>,
+    id: u64,
+    is_carried_out: bool,
+) -> io::Result<()> {
+    let flags = if is_carried_out { libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 } else { 0 };
     let answer = libc::seccomp_notif_resp { id, val: 0, error: 0, flags };
     // SAFETY: `answer` has the type that this request reads.
     let rc = unsafe {

@@ -86,6 +86,21 @@ impl WorkerOffer {
             .fold(largest.slots, u32::saturating_add)
     }
 
+    /// Replaces the machine's capacity by the amounts that the worker's properties name.
+    ///
+    /// # Errors
+    /// If such a property has no valid amount.
+    pub fn with_named_capacity(mut self) -> Result<Self, bbb_platform::InvalidProperty> {
+        let named = bbb_platform::offered_capacity(self.platform.iter())?;
+        if named.millicpus > 0 {
+            self.capacity.millicpus = named.millicpus;
+        }
+        if named.memory_bytes > 0 {
+            self.capacity.memory_bytes = named.memory_bytes;
+        }
+        Ok(self)
+    }
+
     /// An offer without platform properties, prefetching or resource capacity.
     pub fn of(name: impl Into<String>, slots: u32) -> Self {
         Self { name: name.into(), slots, ..Self::default() }

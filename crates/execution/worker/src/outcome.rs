@@ -25,7 +25,7 @@ use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
 use bbb_digest::Digest;
 use bbb_reapi::{
-    ToProto as _,
+    MAX_RESULT_BYTES, ToProto as _,
     proto::{reapi, rpc},
     status::{self, Code},
     to_duration, to_timestamp,
@@ -318,10 +318,6 @@ fn message(notes: Notes, has_failed: bool, kept_path: Option<PathBuf>) -> String
     }
     message
 }
-
-/// The result size limit: the message limit between nodes, minus space for the envelope. A larger
-/// result would break every connection that carries it.
-const MAX_RESULT_BYTES: usize = 15 << 20;
 
 /// The outcome that carries the `ExecuteResponse` for the client.
 fn encode_response(result: reapi::ActionResult, status: rpc::Status, message: String) -> Outcome {

@@ -13,6 +13,7 @@ use crate::{
     Integrity, OriginClient, Validators,
     failure::{FetchStatus, UriFetchError},
     freshness::fresh_until,
+    gzip,
     origin::OriginResponse,
     redirects::follow,
     retry::{AttemptError, Retries, status_error},
@@ -82,8 +83,11 @@ pub(crate) async fn download(
             Ok(AttemptOutcome::Unchanged(validators)) => {
                 return Ok(Downloaded::Unchanged(validators));
             }
-            Ok(AttemptOutcome::Complete(validators)) => {
-                let received = download.scratch.finish().await?;
+            Ok(AttemptOutcome::Complete { validators, gzip_from }) => {
+                let mut received = download.scratch.finish().await?;
+                if let Some(location) = gzip_from {
+                    received = gzip::decode_if_expected(received, &location, disk, request).await?;
+                }
                 return Ok(Downloaded::Bytes(Box::new(received), validators));
             }
             Err(attempt_error) => {
@@ -107,7 +111,11 @@ pub(crate) fn verify_checksum(
 }
 
 enum AttemptOutcome {
-    Complete(Validators),
+    Complete {
+        validators: Validators,
+        /// The final URL, if its response has `Content-Encoding: gzip`.
+        gzip_from: Option<Url>,
+    },
     Unchanged(Validators),
 }
 
@@ -166,7 +174,8 @@ impl Download<'_> {
                 return Err(status_error(&response));
             }
         };
-        if is_encoded(&response) && self.request.integrity.is_none() {
+        let is_gzip = is_gzip(&response);
+        if is_encoded(&response) && !is_gzip && self.request.integrity.is_none() {
             let what = "the response has an unrequested Content-Encoding, and there is no checksum to \
                  verify it";
             return Err(AttemptError::permanent(FetchStatus::Aborted, what));
@@ -177,7 +186,7 @@ impl Download<'_> {
         if total_bytes.is_some_and(|total_bytes| total_bytes != self.scratch.size_bytes()) {
             return Err(self.restart("the response length differs from its Content-Range"));
         }
-        Ok(AttemptOutcome::Complete(validators))
+        Ok(AttemptOutcome::Complete { validators, gzip_from: is_gzip.then_some(location) })
     }
 
     /// Makes the next attempt start from the beginning.
@@ -221,18 +230,11 @@ impl Download<'_> {
 
     async fn receive_body(&mut self, response: &mut OriginResponse) -> Result<(), AttemptError> {
         let limit_bytes = self.request.limit_bytes;
-        let too_large = || {
-            let what = format!(
-                "the download is larger than the limit of {limit_bytes} bytes (half of \
-                 --cache_size, or a constant if --bucket is set)"
-            );
-            AttemptError::permanent(FetchStatus::Exhausted, what)
-        };
         let announced =
             response.header(header::CONTENT_LENGTH).and_then(|len| len.parse::<u64>().ok());
         if announced.is_some_and(|len| len.saturating_add(self.scratch.size_bytes()) > limit_bytes)
         {
-            return Err(too_large());
+            return Err(too_large(limit_bytes));
         }
         loop {
             let chunk = response.next_chunk().await.map_err(|error| {
@@ -241,7 +243,7 @@ impl Download<'_> {
             })?;
             let Some(chunk) = chunk else { return Ok(()) };
             if self.scratch.size_bytes() + chunk.len() as u64 > limit_bytes {
-                return Err(too_large());
+                return Err(too_large(limit_bytes));
             }
             self.scratch.write(chunk).await?;
             (self.request.on_progress)(self.scratch.size_bytes());
@@ -260,6 +262,14 @@ impl Download<'_> {
         }
         revalidated
     }
+}
+
+pub(crate) fn too_large(limit_bytes: u64) -> AttemptError {
+    let what = format!(
+        "the download is larger than the limit of {limit_bytes} bytes (half of --cache_size, or a \
+         constant if --bucket is set)"
+    );
+    AttemptError::permanent(FetchStatus::Exhausted, what)
 }
 
 fn range_from(start: u64) -> HeaderValue {
@@ -284,6 +294,11 @@ fn total_len_if_remainder(content_range: Option<&str>, start: u64) -> Option<u64
     let [first, last, total] = [first, last, total].map(|number| number.trim().parse::<u64>().ok());
     let total = total?;
     (first? == start && start < total && last?.checked_add(1)? == total).then_some(total)
+}
+
+fn is_gzip(response: &OriginResponse) -> bool {
+    let coding = response.header(header::CONTENT_ENCODING).unwrap_or_default();
+    ["gzip", "x-gzip"].iter().any(|gzip| coding.eq_ignore_ascii_case(gzip))
 }
 
 /// Whether the response has an unrequested encoding, so that its bytes may differ from the asset's.

@@ -23,6 +23,7 @@ mod fetch_policy;
 mod flight;
 mod freshness;
 mod git;
+mod gzip;
 mod host_pattern;
 mod key;
 mod kind;

@@ -105,14 +105,14 @@ impl InstanceRecords {
         self.items.writer.append(vec![input]).await.map_err(failed)
     }
 
-    /// Converts a past `time` on this node's clock to a version, in Unix microseconds. Corrects it
+    /// Converts a `time` on this node's clock to a version, in Unix microseconds. Corrects it
     /// by the bucket server's clock if the local one is wrong.
     fn version_at(&self, time: SystemTime) -> u64 {
         let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
         let own = since_epoch(bbb_sync::wall_clock());
         let server = self.items.context.now();
         let now = if own.abs_diff(server) <= MAX_CLOCK_DIFFERENCE { own } else { server };
-        now.saturating_sub(own.saturating_sub(since_epoch(time))).as_micros() as u64
+        (now + since_epoch(time)).saturating_sub(own).as_micros() as u64
     }
 
     async fn encode(

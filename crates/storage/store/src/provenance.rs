@@ -63,6 +63,15 @@ pub struct Provenance {
     /// so does one from 0.7.0 or earlier.
     #[prost(message, optional, tag = "13")]
     pub made_with: Option<MadeWith>,
+    /// Whether the writer may mean to replace a result: it is a client's upload of an action's
+    /// result, an execution that has skipped the cache, or a removal. Such a result also overrides
+    /// the earlier ones of all scopes.
+    #[prost(bool, tag = "14")]
+    pub may_replace: bool,
+    /// Whether it has replaced a result with other outputs, which must never come back. Write-back
+    /// therefore acknowledges it only once the bucket has it.
+    #[prost(bool, tag = "15")]
+    pub has_replaced: bool,
 }
 
 /// The tools and the image of an execution. It is empty for an action that names its image by

@@ -13,8 +13,12 @@ use std::{
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
 use bbb_reapi::timestamp;
+use tokio::time::timeout;
 
 use crate::{ActionCache, ActionResult, Provenance, Result, write_time};
+
+/// How long a write looks for the result that it replaces. The bucket may be down.
+const COMPARE_WITHIN: Duration = Duration::from_secs(1);
 
 /// The source of the time before which results are not trusted.
 #[dyn_async]
@@ -94,10 +98,20 @@ impl ActionCache for Trusted {
     }
 
     async fn put(&self, action: Digest, mut result: ActionResult) -> Result<()> {
-        // A reused result is as old as its original, so that a cutoff covers both.
-        let original = Provenance::of(&result).filter(|writer| writer.reused.is_some());
-        let written = original.map(|writer| UNIX_EPOCH + Duration::from_millis(writer.written_ms));
-        write_time::set(&mut result, written.unwrap_or_else(SystemTime::now));
+        let writer = Provenance::of(&result).unwrap_or_default();
+        let mut written = SystemTime::now();
+        if writer.reused.is_some() {
+            // A reused result is as old as its original, so that a cutoff covers both.
+            written = UNIX_EPOCH + Duration::from_millis(writer.written_ms);
+        } else if writer.may_replace
+            && let Ok(Ok(Some(earlier))) = timeout(COMPARE_WITHIN, self.results.get(action)).await
+        {
+            written = write_time::after(&earlier);
+            if !has_same_outputs(&result, &earlier) {
+                Provenance { has_replaced: true, ..writer }.attach(&mut result);
+            }
+        }
+        write_time::set(&mut result, written);
         self.results.put(action, result).await
     }
 }
@@ -112,6 +126,12 @@ impl fmt::Display for Trusted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "trusted({})", self.results)
     }
+}
+
+fn has_same_outputs(one: &ActionResult, other: &ActionResult) -> bool {
+    let outputs =
+        |result: &ActionResult| ActionResult { execution_metadata: None, ..result.clone() };
+    outputs(one) == outputs(other)
 }
 
 /// The recorded write time. For a result stored without one, the time at which its worker completed

@@ -4,7 +4,7 @@
 //! The time travels inside the stored result, as an entry of `auxiliary_metadata`. It therefore
 //! survives every tier, write-back and renewal of a bucket object.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bbb_reapi::{
     proto::{
@@ -21,6 +21,9 @@ use crate::ActionResult;
 /// node passes it on.
 const TYPE_URL: &str = "buildbuildbuild/written/google.protobuf.Timestamp";
 
+/// Nodes whose clocks differ more form no cluster.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_mins(2);
+
 /// The write time in a stored result. It may have none.
 pub fn of(result: &ActionResult) -> Option<SystemTime> {
     let entries = &result.execution_metadata.as_ref()?.auxiliary_metadata;
@@ -30,11 +33,22 @@ pub fn of(result: &ActionResult) -> Option<SystemTime> {
 
 /// Whether `other` was accepted after `result`; `None` if either has no time.
 ///
-/// A time in the future comes from a wrong clock. It does not count as later, because no write
-/// could otherwise replace that result.
+/// A time that is further ahead than a member's clock can be comes from a wrong clock. It does not
+/// count as later, because no write could otherwise replace that result.
 pub fn is_replaced_by(result: &ActionResult, other: &ActionResult) -> Option<bool> {
     let other = of(other)?;
-    Some(of(result)? < other && other <= bbb_sync::wall_clock())
+    Some(of(result)? < other && is_plausible(other))
+}
+
+/// The time for a result that replaces `earlier`, whose node's clock may be ahead of this one.
+pub(crate) fn after(earlier: &ActionResult) -> SystemTime {
+    let earlier = of(earlier).filter(|time| is_plausible(*time));
+    let now = bbb_sync::wall_clock();
+    earlier.map_or(now, |earlier| now.max(earlier + Duration::from_micros(1)))
+}
+
+fn is_plausible(time: SystemTime) -> bool {
+    time <= bbb_sync::wall_clock() + MAX_CLOCK_DIFFERENCE
 }
 
 /// Puts `time` into `result`, in the place of any that a client has sent.

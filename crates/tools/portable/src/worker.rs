@@ -72,9 +72,10 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         prefetch: default_prefetch(slots),
         ..WorkerOffer::of(name.as_str(), slots)
     };
+    let offer = offer.with_named_capacity().context("--platform")?;
     let mut settings = settings(&name, &disk)?;
     settings.offered = offer.platform.clone();
-    settings.memory_bytes = capacity.memory_bytes;
+    settings.memory_bytes = offer.capacity.memory_bytes;
     let xcodes = args.xcodes();
     for xcode in xcodes.list() {
         tracing::info!(version = xcode.version, path = %xcode.developer_dir.display(), "Found Xcode");

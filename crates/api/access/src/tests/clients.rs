@@ -24,7 +24,13 @@ fn action() -> Digest {
 
 async fn upload(rig: &Rig, caller: &Caller, key: Digest) -> bbb_store::Result<()> {
     let mut result = ActionResult::default();
-    rig.gate.attach_provenance(caller, &instance(), "build", &mut result);
+    rig.gate.attach_provenance(
+        caller,
+        &instance(),
+        "build",
+        /* may_replace */ true,
+        &mut result,
+    );
     rig.stores(caller).action_cache.put(key, result).await
 }
 

@@ -35,9 +35,6 @@ pub(super) static TOOL: Tool = Tool {
     unavailable: as_miss,
 };
 
-/// The limit of an action result, as with gRPC.
-const MAX_RESULT_BYTES: u64 = 4 << 20;
-
 async fn serve(context: &mut RequestContext<'_>) -> Result<Response> {
     let (kind, hash) = context.key.split_once('/').ok_or(Error::NoRoute)?;
     // The size is unknown, so 1 is a placeholder.
@@ -99,15 +96,15 @@ async fn get_result(context: &mut RequestContext<'_>, hash: Digest) -> Result<Re
 
 async fn put_result(context: &mut RequestContext<'_>, hash: Digest) -> Result<Response> {
     context.require(Rights::UPLOAD)?;
-    let message = context.message(MAX_RESULT_BYTES).await?;
+    let message = context.message(bbb_reapi::MAX_RESULT_BYTES as u64).await?;
     let invalid = |what: String| Error::Invalid(format!("the body is no ActionResult: {what}"));
-    parts::check_request(parts::ACTION_RESULT, &message).map_err(|it| invalid(it.to_string()))?;
+    parts::check_result(parts::ACTION_RESULT, &message).map_err(|it| invalid(it.to_string()))?;
     let mut result = ActionResult::decode(&*message).map_err(|it| invalid(it.to_string()))?;
     accept_result(Function::Sha256, &mut result).map_err(|it| invalid(it.to_string()))?;
     let key = find_digest(context, hash)
         .await?
         .unwrap_or_else(|| record_name(TOOL.name, context.key).key());
-    context.write_result(key, result).await?;
+    context.write_result(key, result, /* may_replace */ true).await?;
     context.counts.uploads += 1;
     Ok(StatusCode::OK.into_response())
 }

@@ -18,13 +18,13 @@ use std::time::{Duration, Instant, SystemTime};
 use rustix::process::{DumpableBehavior, Signal};
 use rustix::thread::CpuSet;
 
+use super::call_watch::CallWatch;
 use super::calls::PassedDescriptors;
 use super::cgroups::Cgroup;
 use super::command::{Command, SandboxPolicy};
 use super::containers::InnerNamespaces;
 use super::mount_paths::open_path;
 use super::oom::KillWatch;
-use super::overlay_watch::OverlayWatch;
 use super::process_tree::{ProcessTree, WaitOutcome};
 use super::template::RootTemplate;
 use super::top_layer::MountedLayer;
@@ -104,7 +104,9 @@ struct PreparedSandbox {
     /// The FUSE layer above the inputs, through which the node records reads and serves lazy
     /// inputs.
     top_layer: Option<MountedLayer>,
-    overlay_watch: std::io::Result<Option<OverlayWatch>>,
+    call_watch: Option<CallWatch>,
+    /// Whether `call_watch` should look at the exec root's overlay.
+    watches_overlay: bool,
     timeout: Option<Duration>,
     /// The time between SIGTERM and SIGKILL after a timeout.
     grace: Duration,
@@ -137,7 +139,10 @@ fn prepare(
         }
         None => adopt_orphans(&launch)?,
     };
-    let overlay_watch = watched_upper.map(|upper| OverlayWatch::start(&launch, upper)).transpose();
+    let watches_overlay = watched_upper.is_some();
+    // A container runtime may need the one listener that a process can have.
+    let is_watched = watches_overlay || inner.is_none();
+    let call_watch = is_watched.then(|| CallWatch::start(&launch, watched_upper).ok()).flatten();
     let folder = folder.join(&launch.working_directory);
     let is_limited =
         launch.limits.memory_bytes.is_some() || launch.limits.cpu_thousandths.is_some();
@@ -172,7 +177,8 @@ fn prepare(
         network,
         bridge,
         top_layer,
-        overlay_watch,
+        call_watch,
+        watches_overlay,
         timeout: launch.timeout,
         grace: launch.grace,
     })
@@ -197,7 +203,7 @@ fn open_streams(
     }
 }
 
-/// Opens the upper layer of an exec root that needs an [`OverlayWatch`], also before [`isolate`].
+/// Opens the upper layer of an exec root that needs an overlay watch, also before [`isolate`].
 fn open_watched_upper(
     launch: &LaunchRequest,
     template: Option<&RootTemplate>,
@@ -288,10 +294,9 @@ fn supervise(
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let start = Instant::now();
     let main = prepared.command.spawn()?;
-    let unwatched = prepared.overlay_watch.is_err().then_some(OverlayEffect::Unknown);
-    let overlay_watch = prepared.overlay_watch.unwrap_or_default();
-    let mut tree =
-        ProcessTree { has_pid_namespace, main, main_status: None, signals, overlay_watch };
+    let unwatched = prepared.watches_overlay.then_some(OverlayEffect::Unknown);
+    let call_watch = prepared.call_watch;
+    let mut tree = ProcessTree { has_pid_namespace, main, main_status: None, signals, call_watch };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let cgroup = prepared.command.cgroup();
     let mut control = prepared.control;
@@ -334,7 +339,7 @@ fn supervise(
         wait_status: tree.main_status.unwrap_or(Signal::KILL.as_raw()),
         timed_out,
         oom_kill: kills.oom_kill(cgroup),
-        overlay_effect: tree.overlay_watch.map_or(unwatched, OverlayWatch::finish),
+        overlay_effect: tree.call_watch.map_or(unwatched, CallWatch::finish),
         top_layer_error: prepared.top_layer.as_ref().and_then(MountedLayer::error),
         has_lost_bridge: prepared.bridge.as_ref().is_some_and(bridge::Connection::is_lost),
         started,
@@ -351,7 +356,7 @@ fn supervise(
 
 /// Runs the commands of a session until the node ends it. The kernel then kills all processes.
 fn serve_session(
-    PreparedSandbox { command, control, bridge, .. }: PreparedSandbox,
+    PreparedSandbox { command, control, bridge, call_watch, .. }: PreparedSandbox,
     shared: &SharedState,
 ) -> Result<Option<ExitReport>, SetupError> {
     let Some(socket) = control else { return Ok(None) };
@@ -360,7 +365,7 @@ fn serve_session(
         kills.oom_kill(command.cgroup()).is_some()
             || bridge.as_ref().is_some_and(bridge::Connection::is_lost)
     };
-    session::serve(command, socket, has_lost_process).map(|()| None)
+    session::serve(command, socket, call_watch, has_lost_process).map(|()| None)
 }
 
 /// Sends SIGTERM to all processes, and waits up to `grace` for the last of them to exit.

@@ -1,13 +1,13 @@
 //! Notices when a command does something that works differently in an overlay.
 //!
 //! The kernel tells only the command that it has refused a rename, and the command may go on and
-//! exit with 0. So a seccomp filter pauses each rename and link until the init has looked at it.
-//! Every call then proceeds unchanged: this is no security boundary.
+//! exit with 0. So `call_watch` pauses each rename and link until the init has looked at it.
+//! Every call then proceeds unchanged.
 
 use std::ffi::{CStr, OsStr};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::{ffi::OsStrExt as _, fs::FileExt as _};
 use std::path::{Path, PathBuf};
 
@@ -16,60 +16,38 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use super::mount_paths::descriptor_path;
-use super::seccomp;
-use super::syscalls::{ABIS, Watched};
+use super::syscalls::Watched;
 use crate::message::LaunchRequest;
-use crate::{DEFAULT_MOUNT_POINT, OverlayEffect, sys};
+use crate::{DEFAULT_MOUNT_POINT, OverlayEffect};
 
-/// Watches all processes that this init starts from now on.
-pub(crate) struct OverlayWatch {
-    listener: OwnedFd,
+/// What the paused calls of one command have done to its overlay.
+pub(super) struct OverlayWatch {
     upper: OwnedFd,
     mount_point: PathBuf,
     device: u64,
-    first_effect: Option<OverlayEffect>,
+    pub(super) first_effect: Option<OverlayEffect>,
 }
 
 impl OverlayWatch {
-    /// Call this once the exec root is mounted. It fails below a container runtime that has a
-    /// seccomp listener of its own.
-    pub(super) fn start(launch: &LaunchRequest, upper: OwnedFd) -> io::Result<Self> {
-        let filter = seccomp::watching_filter(|call| match call {
-            Watched::Start32Bit => launch.has_top_layer,
-            _ => launch.watches_links_and_renames,
-        });
+    /// Call this once the exec root is mounted.
+    pub(super) fn new(launch: &LaunchRequest, upper: OwnedFd) -> io::Result<Self> {
         Ok(Self {
             device: rustix::fs::stat(&launch.mount_point)?.st_dev,
-            listener: sys::install_listening_filter(&filter)?,
             upper,
             mount_point: launch.mount_point.clone(),
             first_effect: None,
         })
     }
 
-    /// Looks at one paused call, and lets it proceed. Blocks unless the watch is readable.
-    pub(super) fn handle_call(&mut self) {
-        let effect = sys::receive_paused_call(self.as_fd()).and_then(|call| {
-            let effect = self.effect(&call);
-            sys::continue_paused_call(self.as_fd(), call.id).and(effect)
-        });
-        self.first_effect = self.first_effect.or(effect.unwrap_or(Some(OverlayEffect::Unknown)));
+    pub(super) fn note(&mut self, effect: Option<OverlayEffect>) {
+        self.first_effect = self.first_effect.or(effect);
     }
 
-    pub(super) const fn has_seen_effect(&self) -> bool {
-        self.first_effect.is_some()
-    }
-
-    /// Call this after all processes have ended.
-    pub(super) fn finish(self) -> Option<OverlayEffect> {
-        // A signal can make a paused call fail with EINTR before the init has seen it. For each
-        // such call, the listener has one ENOENT left. Otherwise it blocks.
-        let left = sys::without_blocking(|| sys::receive_paused_call(self.as_fd()));
-        let saw_all = left.is_err_and(|error| error.kind() == io::ErrorKind::Interrupted);
-        self.first_effect.or((!saw_all).then_some(OverlayEffect::Unknown))
-    }
-
-    fn effect(&self, call: &seccomp_notif) -> io::Result<Option<OverlayEffect>> {
+    pub(super) fn effect(
+        &self,
+        kind: Watched,
+        call: &seccomp_notif,
+    ) -> io::Result<Option<OverlayEffect>> {
         let [first, second, third, fourth, flags, _] = call.data.args;
         let path_at = |directory: u64, address| PathArgument {
             thread: call.pid,
@@ -78,7 +56,8 @@ impl OverlayWatch {
             follows_symlink: false,
         };
         let path = |address| path_at(libc::AT_FDCWD as u64, address);
-        match watched_kind(call)? {
+        match kind {
+            Watched::Ioctl | Watched::Fcntl => Ok(None),
             Watched::Start32Bit => Ok(Some(OverlayEffect::WideInodes)),
             Watched::Link => self.effect_of_link(path(first)),
             Watched::LinkAt => {
@@ -124,21 +103,6 @@ impl OverlayWatch {
             .any(|upper| upper.st_ino == shown.st_ino);
         Ok((!is_own).then(|| FileType::from_raw_mode(shown.st_mode)))
     }
-}
-
-impl AsFd for OverlayWatch {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.listener.as_fd()
-    }
-}
-
-fn watched_kind(call: &seccomp_notif) -> io::Result<Watched> {
-    let abis = ABIS.into_iter().filter(|abi| abi.arch == call.data.arch);
-    let mut known = abis.flat_map(|abi| abi.watched());
-    let (_, kind) = known
-        .find(|(number, _)| *number == call.data.nr as u32)
-        .ok_or(io::ErrorKind::Unsupported)?;
-    Ok(kind)
 }
 
 /// A path that a paused call has as its argument.

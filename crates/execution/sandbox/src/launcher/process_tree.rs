@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions};
 
-use super::overlay_watch::OverlayWatch;
+use super::call_watch::CallWatch;
 use crate::streams::Streams;
 use crate::sys;
 
@@ -27,7 +27,7 @@ pub(crate) struct ProcessTree {
     /// Readable while one of [`sys::WATCHED_SIGNALS`] is pending.
     pub(crate) signals: OwnedFd,
     /// Its paused calls are handled during every wait.
-    pub(crate) overlay_watch: Option<OverlayWatch>,
+    pub(crate) call_watch: Option<CallWatch>,
 }
 
 impl ProcessTree {
@@ -50,7 +50,7 @@ impl ProcessTree {
     /// Whether the command has ended, or will have to run again anyway.
     pub(crate) fn is_decided(&self) -> bool {
         self.main_status.is_some()
-            || self.overlay_watch.as_ref().is_some_and(OverlayWatch::has_seen_effect)
+            || self.call_watch.as_ref().is_some_and(CallWatch::has_seen_overlay_effect)
     }
 
     /// Sends `signal` to every process of the tree.
@@ -116,7 +116,7 @@ impl ProcessTree {
         let mut events = vec![PollFd::new(&self.signals, PollFlags::IN)];
         events.extend(control.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN)));
         events.extend(streams.events());
-        events.extend(self.overlay_watch.iter().map(|watch| PollFd::new(watch, PollFlags::IN)));
+        events.extend(self.call_watch.iter().map(|watch| PollFd::new(watch, PollFlags::IN)));
         let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
         // After an error no event is set.
         let _ = rustix::event::poll(&mut events, timeout.as_ref());
@@ -124,9 +124,9 @@ impl ProcessTree {
         let signal = is_ready(0).then(|| sys::wait_signal(Some(Duration::ZERO))).flatten();
         let has_control_call = control.is_some() && is_ready(1);
         if is_ready(events.len() - 1)
-            && let Some(watch) = &mut self.overlay_watch
+            && let Some(watch) = &mut self.call_watch
         {
-            watch.handle_call();
+            watch.handle_call(streams);
         }
         (signal, has_control_call)
     }

@@ -7,7 +7,7 @@
 //! read.
 
 use libc::{
-    BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W,
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_JSET, BPF_K, BPF_LD, BPF_RET, BPF_W,
     SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, sock_filter,
 };
 
@@ -103,9 +103,12 @@ pub(super) fn watching_filter(is_wanted: impl Fn(Watched) -> bool) -> Vec<sock_f
     let mut program = Vec::new();
     for abi in ABIS {
         let calls = abi.watched().filter(|(_, call)| is_wanted(*call));
-        let pause = return_value(libc::SECCOMP_RET_USER_NOTIF);
-        let checks: Vec<_> =
-            calls.flat_map(|(number, _)| [jump(BPF_JEQ, number, 0, 1), pause]).collect();
+        let mut checks = Vec::new();
+        for (number, call) in calls {
+            let verdict = pause_if_watched(call);
+            checks.push(jump(BPF_JEQ, number, 0, verdict.len() as u8));
+            checks.extend(verdict);
+        }
         program.extend([
             load(ARCH),
             jump(BPF_JEQ, abi.arch, 0, checks.len() as u8 + 1),
@@ -115,6 +118,28 @@ pub(super) fn watching_filter(is_wanted: impl Fn(Watched) -> bool) -> Vec<sock_f
     }
     program.push(return_value(SECCOMP_RET_ALLOW));
     program
+}
+
+/// Of `ioctl` and `fcntl`, only a call that makes stdout or stderr non-blocking is paused.
+fn pause_if_watched(call: Watched) -> Vec<sock_filter> {
+    let pause = return_value(libc::SECCOMP_RET_USER_NOTIF);
+    let (command, flags) = match call {
+        // Its flag is behind a pointer.
+        Watched::Ioctl => (libc::FIONBIO as u32, jump(BPF_JGE, 0, 0, 1)),
+        Watched::Fcntl => (libc::F_SETFL as u32, jump(BPF_JSET, libc::O_NONBLOCK as u32, 0, 1)),
+        _ => return vec![pause],
+    };
+    vec![
+        load(FIRST_ARGUMENT),
+        jump(BPF_JEQ, libc::STDOUT_FILENO as u32, 1, 0),
+        jump(BPF_JEQ, libc::STDERR_FILENO as u32, 0, 5),
+        load(SECOND_ARGUMENT),
+        jump(BPF_JEQ, command, 0, 3),
+        load(THIRD_ARGUMENT),
+        flags,
+        pause,
+        return_value(SECCOMP_RET_ALLOW),
+    ]
 }
 
 /// Segments that cover all call numbers of an ABI, in order.

@@ -9,6 +9,7 @@ use std::os::unix::net::UnixStream;
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Pid, Signal};
 
+use super::call_watch::CallWatch;
 use super::command::Command;
 use super::process_tree::ProcessTree;
 use super::{control, survivors};
@@ -33,6 +34,7 @@ struct SessionInit {
 pub(super) fn serve(
     command: Command,
     mut socket: UnixStream,
+    call_watch: Option<CallWatch>,
     has_lost_process: impl Fn(&Command) -> bool,
 ) -> Result<(), SetupError> {
     let tree = ProcessTree {
@@ -40,7 +42,7 @@ pub(super) fn serve(
         main: Pid::INIT,
         main_status: None,
         signals: sys::signal_descriptor()?,
-        overlay_watch: None,
+        call_watch,
     };
     let streams = Streams::default();
     let mut init = SessionInit { command, tree, streams, end: None, is_interrupted: false };

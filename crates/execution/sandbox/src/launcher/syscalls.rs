@@ -25,7 +25,7 @@ pub(super) enum Verdict {
     CheckPrlimit = 16,
 }
 
-/// A call that can work differently in an overlay.
+/// A call that can work differently in an overlay, or make a descriptor non-blocking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Watched {
     Link,
@@ -35,6 +35,8 @@ pub(super) enum Watched {
     RenameAt2,
     /// The call with which a 32-bit program sets up its first thread.
     Start32Bit,
+    Ioctl,
+    Fcntl,
 }
 
 /// Which calls the filter restricts.
@@ -109,6 +111,8 @@ const WATCHED: &[Syscall<Watched>] = &[
     ("renameat2",       Watched::RenameAt2,  [ 316,  353,  276,  382]),
     // x86-64 only reserves the number. ARM calls it set_tls.
     ("set_thread_area", Watched::Start32Bit, [ 205,  243, NONE, 0xf_0005]),
+    ("ioctl",           Watched::Ioctl,      [  16,   54,   29,   54]),
+    ("fcntl",           Watched::Fcntl,      [  72,   55,   25,   55]),
 ];
 
 /// The calls that create and use namespaces. The operator may allow them.

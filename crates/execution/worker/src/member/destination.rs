@@ -55,6 +55,7 @@ impl ResultWriter<'_> {
             worker_identity: self.identity.to_owned(),
             read_facts: facts.reuse_fingerprint().to_vec(),
             has_unique_exec_root: submission.requirement.contains(bbb_platform::UNIQUE_EXEC_ROOT),
+            may_replace: !submission.accepts_cached,
             made_with: facts.made_with.clone(),
             ..Provenance::default()
         };

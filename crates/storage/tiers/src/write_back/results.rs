@@ -4,7 +4,7 @@ use std::{fmt, io, sync::Arc};
 
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
-use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Result};
+use bbb_store::{ActionCache, ActionResult, EntryKind, Error, Provenance, Result};
 
 use super::{
     pending_since::PendingAge,
@@ -72,12 +72,19 @@ impl ActionCache for QueuedResults {
         queue.add_result(instance, action, &result, /* origin */ None).await?;
         if replica != Replica::Refused {
             queue.announce(instance, EntryKind::Result, action, replica).await;
-            return Ok(());
+            if !Provenance::of(&result).is_some_and(|writer| writer.has_replaced) {
+                return Ok(());
+            }
         }
-        // Without a replica, the result is acknowledged only after its upload.
+        // Without a replica, the result is acknowledged only after its upload. So is a replacement,
+        // because the loss of both copies would bring the replaced result back.
         queue.until_uploaded(instance, EntryKind::Result, action).await.map_err(|error| {
-            let what =
-                format!("uploading the result of {action}, of which no other node took a copy");
+            let why = if replica == Replica::Refused {
+                "of which no other node took a copy"
+            } else {
+                "which replaces another one"
+            };
+            let what = format!("uploading the result of {action}, {why}");
             Error::unavailable(what, error)
         })
     }
