@@ -129,7 +129,7 @@ pub(super) async fn start_executor(
     let mut offer =
         WorkerOffer { is_isolated, sandbox_flags, ..offer_with_images(offer, images.as_ref()) };
     let sandbox: Arc<dyn Sandbox> = Arc::new(sandbox);
-    let tool_folders = settings.sandbox_config(&folder).tool_folders();
+    let tool_folders = bbb_sandbox::TOOL_FOLDERS.map(PathBuf::from).into();
     let mut reporter =
         tool_reporter(&offer, Arc::clone(&sandbox), tool_folders, (cluster.leader)(&offer));
     reporter.check_every = crate::flags::test_timers::TIMEOUTS.shorten(reporter.check_every);

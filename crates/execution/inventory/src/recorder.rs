@@ -211,9 +211,9 @@ impl ToolUse {
             return None;
         }
         let mut names: Vec<_> = recorder.versions.setting_names().collect();
-        let is_usr_unwatched = match &self.source {
-            Source::DefaultImage => false,
-            Source::UnwatchedHost => true,
+        match &self.source {
+            Source::DefaultImage => {}
+            Source::UnwatchedHost => names.extend(PROGRAM_FOLDERS.map(str::to_owned)),
             Source::WatchedHost(view) => {
                 recorder.add_opened(&mut state, &**view).await;
                 if view.is_outdated() {
@@ -223,11 +223,10 @@ impl ToolUse {
                     }
                     recorder.verify(&mut state).await;
                 }
-                !view.has_usr()
+                let unwatched =
+                    PROGRAM_FOLDERS.into_iter().filter(|folder| !view.covers(folder.as_ref()));
+                names.extend(unwatched.map(str::to_owned));
             }
-        };
-        if is_usr_unwatched {
-            names.extend(PROGRAM_FOLDERS.map(str::to_owned));
         }
         names.retain(|name| !state.places.contains_key(name));
         if !names.is_empty() {

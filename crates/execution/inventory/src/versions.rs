@@ -21,7 +21,7 @@ pub const SANDBOX_FLAGS: &str = "the sandbox's flags";
 /// The name of the tool that stands for the default image, or for having none.
 pub const DEFAULT_IMAGE: &str = "--default_image";
 
-/// These stand for all files of a worker that cannot see what its commands open.
+/// Each of these counts as one tool on a worker that cannot see what commands open in it.
 pub(crate) const PROGRAM_FOLDERS: [&str; 2] = ["/usr/bin", "/usr/local/bin"];
 
 /// Our own programs are no tools, because an upgrade must cost no cache hit.
@@ -37,6 +37,8 @@ const INVISIBLE: [ErrorKind; 3] =
 pub struct Versions {
     settings: BTreeMap<&'static str, String>,
     folders: Vec<PathBuf>,
+    /// Another folder than `/` only in tests.
+    root: PathBuf,
     hashed: Mutex<HashMap<PathBuf, (FileState, Vec<u8>)>>,
 }
 
@@ -54,7 +56,12 @@ impl Versions {
             (SANDBOX_FLAGS, sandbox_flags.to_owned()),
             (DEFAULT_IMAGE, image.to_owned()),
         ]);
-        Self { settings, folders, hashed: Mutex::default() }
+        Self { settings, folders, root: "/".into(), hashed: Mutex::default() }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn below(self, root: &Path) -> Self {
+        Self { root: root.into(), ..self }
     }
 
     pub(crate) fn setting_names(&self) -> impl Iterator<Item = String> {
@@ -78,7 +85,7 @@ impl Versions {
         if !is_tool {
             return Ok(Vec::new());
         }
-        match self.of_path(path) {
+        match self.of_path(&self.root.join(name.trim_start_matches('/'))) {
             Err(error) if INVISIBLE.contains(&error.kind()) => Ok(Vec::new()),
             version => version,
         }

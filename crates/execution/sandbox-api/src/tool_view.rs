@@ -1,6 +1,6 @@
 //! [`ToolView`]: how a worker learns which of the host's files its commands use.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The host's programs, libraries and headers, as the commands that start in one period see them.
 pub trait ToolView: Send + Sync {
@@ -14,6 +14,6 @@ pub trait ToolView: Send + Sync {
     /// Whether a file may differ between this view and the host. Commands then start in a new view.
     fn is_outdated(&self) -> bool;
 
-    /// Whether the view covers `/usr`.
-    fn has_usr(&self) -> bool;
+    /// Whether the uses of the files in `folder` are seen.
+    fn covers(&self, folder: &Path) -> bool;
 }

@@ -11,8 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::Config;
 use crate::hidden::{FileVersion, versioned};
+use crate::{Config, TOOL_FOLDERS};
 
 const ETC: &str = "/etc";
 const OPT: &str = "/opt";
@@ -62,6 +62,9 @@ const MAX_SEARCHED_FOLDERS: usize = 10_000;
 /// Of `/usr`, only this belongs to the operator.
 const USR_LOCAL: &str = "/usr/local";
 
+/// Each is a mount that every action copies.
+const MAX_PARTS_AROUND_MOUNTS: usize = 64;
+
 /// A change that shows in no watched path is noticed after this time.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
@@ -74,7 +77,9 @@ pub(crate) struct HostView {
     pub(crate) copied: Vec<PathBuf>,
     /// The folders of private keys, and those that [`Config::is_secret_folder`] has recognized.
     pub(crate) secret_folders: Vec<PathBuf>,
-    /// Those of `mounted` and `copied`.
+    /// Those of `mounted` that are tools, and that overlays can show.
+    pub(crate) tools: Vec<PathBuf>,
+    /// The versions of `mounted` and `copied`.
     versions: Vec<Option<FileVersion>>,
     /// Checked before each action.
     watched: Vec<(PathBuf, Option<FileVersion>)>,
@@ -106,10 +111,15 @@ impl HostView {
         let secret_folders = find_secret_folders(searched, config);
         let is_in_parts = |folder: &&PathBuf| *folder == etc || (*folder == opt && is_opt_in_parts);
         parts.extend(system_folders.iter().filter(|it| !is_in_parts(it)).cloned());
+        let tools = if config.watches_tools && config.overlays {
+            add_tool_parts(&mut parts)
+        } else {
+            Vec::new()
+        };
         let mut versions = Vec::from_iter(parts.iter().map(|it| FileVersion::of_mount(it)));
         versions.extend(copied.iter().map(|it| FileVersion::of(it)));
         let listed_at = Instant::now();
-        Self { mounted: parts, copied, secret_folders, versions, watched, listed_at }
+        Self { mounted: parts, copied, secret_folders, tools, versions, watched, listed_at }
     }
 
     /// Whether the host should be listed again.
@@ -125,6 +135,32 @@ impl HostView {
             && self.secret_folders == other.secret_folders
             && self.versions == other.versions
     }
+}
+
+/// Returns those of `mounted` that are tools. An overlay cannot show a folder with a mount below it,
+/// so the parts of such a folder are added to `mounted`, and returned in its place.
+fn add_tool_parts(mounted: &mut Vec<PathBuf>) -> Vec<PathBuf> {
+    let is_tool = |path: &&PathBuf| TOOL_FOLDERS.iter().any(|folder| path.starts_with(folder));
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let mount_points: Vec<_> = crate::launcher::mount_points(&table).collect();
+    let has_mount =
+        |path: &Path| mount_points.iter().any(|point| point.starts_with(path) && point != path);
+    let (mut waiting, mut tools): (VecDeque<_>, VecDeque<_>) =
+        mounted.iter().filter(is_tool).cloned().partition(|path| has_mount(path));
+    let mut room = MAX_PARTS_AROUND_MOUNTS;
+    while let Some(folder) = waiting.pop_front() {
+        let is_folder = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
+        for part in entries(&folder).into_iter().filter(is_folder).map(|entry| entry.path()) {
+            if has_mount(&part) {
+                waiting.push_back(part);
+            } else if room > 0 {
+                room -= 1;
+                mounted.push(part.clone());
+                tools.push_back(part);
+            }
+        }
+    }
+    tools.into()
 }
 
 fn needed_of_etc(etc: &Path) -> Vec<PathBuf> {

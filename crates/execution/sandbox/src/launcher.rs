@@ -55,6 +55,7 @@ pub(crate) use bridge::name_servers;
 pub use cgroup_helper::undelegated_service;
 pub(crate) use identity::ACTION_HOST_IDS;
 pub use oom::oom_group_file;
+pub(crate) use remount::mount_points;
 
 use std::collections::HashMap;
 use std::ffi::OsStr;

@@ -71,6 +71,22 @@ pub use sys::{limit_malloc_arenas, release_free_memory, use_built_in_resolver};
 pub const SYSTEM_FOLDERS: [&str; 9] =
     ["/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt"];
 
+/// The host folders whose files are the tools of actions without an image. The rest of `/etc`
+/// differs between equal machines. Extra folders may hold anything, and running actions must see
+/// their changes, which an overlay would hide.
+pub const TOOL_FOLDERS: [&str; 10] = [
+    "/usr",
+    "/bin",
+    "/sbin",
+    "/lib",
+    "/lib32",
+    "/lib64",
+    "/libx32",
+    "/opt",
+    "/etc/alternatives",
+    linux_sandbox::GHC_PACKAGES,
+];
+
 /// The parts of the host's `/sys` that actions see, read-only: `lscpu`, hwloc and numerical
 /// libraries need them.
 const TOPOLOGY_FOLDERS: [&str; 3] =
@@ -149,19 +165,5 @@ impl Config {
             shared_memory_bytes: 64 << 20,
             launcher: None,
         }
-    }
-
-    /// The folders whose files are tools of the actions without an image.
-    #[must_use]
-    pub fn tool_folders(&self) -> Vec<PathBuf> {
-        let system = SYSTEM_FOLDERS.into_iter().filter(|folder| *folder != "/etc");
-        let system = system.chain(["/etc/alternatives", linux_sandbox::GHC_PACKAGES]);
-        // The rest of `/etc` differs between equal machines. No file of a package store changes.
-        let is_excluded = |folder: &Path| {
-            ["/etc", "/nix/store", "/gnu/store"].iter().any(|excluded| folder.starts_with(excluded))
-                || self.image_folders.iter().any(|in_images| in_images == folder)
-        };
-        let extra = self.extra_system_folders.iter().filter(|folder| !is_excluded(folder));
-        system.map(PathBuf::from).chain(extra.cloned()).collect()
     }
 }

@@ -50,7 +50,7 @@ pub(crate) struct ToolOverlays {
 }
 
 pub(crate) struct ToolWatch {
-    has_usr: bool,
+    overlays: Arc<ToolOverlays>,
     state: Mutex<State>,
 }
 
@@ -96,8 +96,7 @@ impl ToolWatch {
         };
         state.watch_trees(overlays.folders.clone())?;
         state.links_to = Some(links_by_target(&state.links));
-        let has_usr = overlays.folders.iter().any(|folder| folder == "/usr");
-        let watch = Arc::new(Self { has_usr, state: Mutex::new(state) });
+        let watch = Arc::new(Self { overlays, state: Mutex::new(state) });
         let watched = Arc::downgrade(&watch);
         thread::Builder::new()
             .name("sandbox-tools".into())
@@ -134,8 +133,8 @@ impl ToolView for ToolWatch {
         self.updated().changes.is_none()
     }
 
-    fn has_usr(&self) -> bool {
-        self.has_usr
+    fn covers(&self, folder: &Path) -> bool {
+        self.overlays.folders.iter().any(|covered| folder.starts_with(covered))
     }
 }
 

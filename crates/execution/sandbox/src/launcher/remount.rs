@@ -47,7 +47,7 @@ fn remount(point: &Path, attributes: u64) -> Result<(), Errno> {
     rustix::mount::mount_remount(point, flags, "")
 }
 
-fn mount_points(mountinfo: &[u8]) -> impl Iterator<Item = PathBuf> {
+pub(crate) fn mount_points(mountinfo: &[u8]) -> impl Iterator<Item = PathBuf> {
     let lines = mountinfo.split(|byte| *byte == b'\n');
     lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4)).map(unescape)
 }

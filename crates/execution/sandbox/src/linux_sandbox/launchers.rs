@@ -123,13 +123,8 @@ pub(super) async fn start_launcher(
             plan.watch_folders(&config.folders);
             settings.system_folders.clone_from(&view.mounted);
             settings.copied_files.clone_from(&view.copied);
-            if config.watches_tools && config.overlays {
-                let tool_folders = config.tool_folders();
-                let is_of_tools =
-                    |path: &PathBuf| tool_folders.iter().any(|top| path.starts_with(top));
-                let shown = view.mounted.iter().filter(|path| is_of_tools(path)).cloned();
-                (links, settings.tool_folders) = shown.partition(|path| path.is_symlink());
-            }
+            (links, settings.tool_folders) =
+                view.tools.iter().cloned().partition(|path| path.is_symlink());
         }
         settings.hidden_paths = plan.hidden_paths.clone();
         let (connection, overlays) =

@@ -70,7 +70,8 @@ impl ActionCache for QueuedResults {
             return inner.put(action, result).await;
         }
         queue.add_result(instance, action, &result, /* origin */ None).await?;
-        if replica != Replica::Refused {
+        let has_replica = replica != Replica::Refused;
+        if has_replica {
             queue.announce(instance, EntryKind::Result, action, replica).await;
             if !Provenance::of(&result).is_some_and(|writer| writer.has_replaced) {
                 return Ok(());
@@ -79,10 +80,10 @@ impl ActionCache for QueuedResults {
         // Without a replica, the result is acknowledged only after its upload. So is a replacement,
         // because the loss of both copies would bring the replaced result back.
         queue.until_uploaded(instance, EntryKind::Result, action).await.map_err(|error| {
-            let why = if replica == Replica::Refused {
-                "of which no other node took a copy"
-            } else {
+            let why = if has_replica {
                 "which replaces another one"
+            } else {
+                "of which no other node took a copy"
             };
             let what = format!("uploading the result of {action}, {why}");
             Error::unavailable(what, error)
