@@ -80,9 +80,12 @@ class Cluster:
         await self.stop_all()
         return await self.add_node(slots)
 
-    async def add_external_worker(self, port: int, slots: int, token: str, flags: Sequence[str] = (), **variables: str) -> ExternalWorker:
+    async def add_external_worker(
+        self, port: int, slots: int, token: str, flags: Sequence[str] = (), prelude: str = "true", **variables: str
+    ) -> ExternalWorker:
         self._workers.append(ExternalWorker(self.binary, self.folder / f"w{len(self._workers)}", slots, token, flags))
         self._workers[-1].environment |= variables
+        self._workers[-1].prelude = prelude
         await self._workers[-1].attach(port)
         return self._workers[-1]
 

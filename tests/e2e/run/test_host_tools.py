@@ -27,40 +27,29 @@ def tool(cluster: Cluster, work: Path) -> Path:
     return work / "bin/tool"
 
 
-async def offered_tools(node: Node) -> list[str]:
-    return [worker["tools"] for worker in (await node.cluster_page())["work"]["workers"]]
-
-
 async def update(node: Node, tool: Path) -> None:
-    [before] = await offered_tools(node)
     tool.write_text("#!/bin/sh\necho 10\n")
-
-    async def has_other_tools() -> bool:
-        return await offered_tools(node) not in ([], [before])
-
-    await wait_until("the worker offers other tools", has_other_tools, 60)
-    [line] = [it for it in node.log().splitlines() if "tools in /usr have changed" in it]
-    assert "local/bin/tool" in line and "distrust" in line
+    await wait_until("the worker notices", lambda: "/usr/local/bin/tool has changed" in node.log(), 60)
 
 
-async def test_no_runner_or_save_outlives_an_update_and_a_running_job_does(cluster: Cluster, tool: Path, work: Path) -> None:
-    node = await cluster.add_node(2)
+async def test_no_runner_or_save_outlives_an_update_and_a_running_job_does(cluster: Cluster, tool: Path, work: Path, gates: Path) -> None:
+    node = await cluster.add_node(2, f"--sandbox_folder={gates}")
     origin = Checkout(work / "origin", node.url)
     main, waiting, later = (origin.clone(work / name, job=name) for name in ("main", "waiting", "later"))
     cached = "test -e ~/version || tool >~/version; cat ~/version"
     assert (await until_saved(main, main.shell(cached, "--keep=~/version", "--save"))).stdout == "9\n"
-    script = f"{cached}; until [ -e /usr/local/bin/sub/go ]; do sleep 0.$((1)); done"
+    script = f"{cached}; until [ -e {gates}/updated ]; do sleep 0.$((1)); done"
     running = asyncio.create_task(waiting.shell(script, "--keep=~/version"))
     await wait_until("the call runs", lambda: node.runs("sleep 0.1"), 60)
     await update(node, tool)
-    (tool.parent / "sub").mkdir()
-    (tool.parent / "sub/go").touch()
+    (gates / "updated").touch()
     assert (await running).stdout == "9\n"
     step = await waiting.shell(cached, "--save")
     assert step.stdout == "9\n" and "nothing was saved: the image or the worker's tools have changed" in step.stderr
     await until_no_runner_is_held(node)
     call = await later.shell(cached, "--keep=~/version")
     assert call.stdout == "10\n" and COLD_START in call.stderr, call
+    assert "/usr/local/bin/tool has changed since the save" in call.stderr
 
 
 async def test_no_result_of_the_old_tools_is_reused(cluster: Cluster, tool: Path) -> None:
