@@ -48,9 +48,11 @@ async def test_results_follow_each_kind_of_tool_and_no_other_file(cluster: Clust
     await client.build(first := script("echo"))
     await run("nsenter", f"--target={worker.pid}", "--mount", "unused")
     await client.build(script("echo after the host"))
+    assert not await client.passes(script("late"))
     machine.install("/usr/bin/unused", printing("new"))
     machine.install("/usr/bin/late", printing("late"))
     assert await output(client, script("late")) == ("late", False)
+    assert "has changed" not in worker.log()
     await worker.stop()
     await cluster.start([worker])
     assert (await client.build(first)).is_hit, "only the host has used that program"
@@ -78,6 +80,7 @@ async def test_a_program_that_was_missing_runs_as_soon_as_it_is_installed(cluste
     await until_missed(client, action)
 
 
+@pytest.mark.warns("a client without any credential")
 async def test_results_outlive_all_machines_only_if_the_new_ones_are_equal(cluster: Cluster, work: Path) -> None:
     tokens = f'[tokens]\nworker = "{hashlib.sha256(b"bbb_worker").hexdigest()}"\n'
     rules = '[[rule]]\ntoken = "worker"\nrights = ["work"]\n[[rule]]\nanyone = true\nrights = ["execute", "pages"]\n'
@@ -113,18 +116,18 @@ async def test_three_workers_are_updated_one_by_one_under_bazel(cluster: Cluster
     assert old.remote > 3 and len(old.workers) > 1
     client = cluster.client(node)
     # One action on each worker, whose result is withdrawn together with those of the build.
-    witnesses = [Action("gcc --version", platform={"worker": worker.name}) for worker in cluster.nodes]
+    witnesses = [Action("g++ --version", platform={"worker-name": worker.name}) for worker in cluster.nodes]
     for witness in witnesses:
         await client.build(witness)
 
     for machine in machines:
         machine.install("/usr/bin/unused", printing("new"))
-    compiler = Path(shutil.which("gcc", path="/usr/bin") or "").resolve()
+    compiler = Path("/usr/bin/g++").resolve()
     for machine in machines:
         warm = await project.build(node.url, *targets)
         assert (warm.remote, warm.outputs) == (0, old.outputs), "a worker still has the old compiler"
-        shutil.copy(compiler, machine.root / "usr/bin/old-gcc")
-        machine.install(str(compiler), '#!/bin/sh\nexec /usr/bin/old-gcc "$@" -fno-ident\n')
+        shutil.copy(compiler, machine.root / "usr/bin/old-g++")
+        machine.install(str(compiler), '#!/bin/sh\nexec /usr/bin/old-g++ "$@" -fno-ident\n')
     for witness in witnesses:
         await until_missed(client, witness)
 

@@ -277,3 +277,23 @@ pub enum Outcome {
     /// This worker failed, but a retry may succeed. Holds a human-readable reason.
     Failed(String),
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offered_amounts_replace_the_capacity_of_the_machine() {
+        let capacity = |name, value| {
+            let platform = Platform::default().with([(name, value), ("cpu_arch", "x86_64")]);
+            let capacity = Demand { millicpus: 8000, memory_bytes: 1 << 34 };
+            let offer = WorkerOffer { platform, capacity, ..WorkerOffer::of("worker", 8) };
+            offer
+                .with_named_capacity()
+                .map(|offer| (offer.capacity.millicpus, offer.capacity.memory_bytes))
+        };
+        assert_eq!(capacity("memory_kb", "500000"), Ok((8000, 512_000_000)));
+        assert_eq!(capacity("cpu_count", "2"), Ok((2000, 1 << 34)));
+        assert_eq!(capacity("memory_kb", "much").unwrap_err().name, "memory_kb");
+    }
+}

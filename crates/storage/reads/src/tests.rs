@@ -130,7 +130,6 @@ fn reading(path: &str) -> Recording {
         command: command(b""),
         input_root: Digest::empty(Function::Sha256),
         reads: read_set(path, AccessMarks::NONE).encode().into(),
-        tools: String::new(),
         fingerprint: path.into(),
         saw_all_sources: false,
     }

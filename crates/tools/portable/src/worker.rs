@@ -9,7 +9,6 @@ mod self_test;
 use std::{
     fs,
     io::{self, IsTerminal as _},
-    path::Path,
     sync::Arc,
     time::Duration,
 };

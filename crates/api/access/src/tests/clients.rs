@@ -57,6 +57,29 @@ async fn a_scoped_result_names_its_writer_and_is_served_only_in_its_scope() {
 }
 
 #[tokio::test]
+async fn a_later_shared_result_overrides_that_of_a_scope_only_if_it_may_replace() {
+    let rig = Rig::new(POLICY).await;
+    let [ci, pull] = [rig.caller("ci").await, rig.caller("pr/1").await];
+    upload(&rig, &pull, action()).await.unwrap();
+    for (may_replace, expected) in [(false, "token:pr/1"), (true, "main")] {
+        // `attach` keeps the time of a reused result.
+        let written_ms = (entries::now() + 1) * 1000;
+        let reused = Some(Reused::default());
+        let mut result = ActionResult::default();
+        Provenance {
+            identity: "main".into(),
+            may_replace,
+            written_ms,
+            reused,
+            ..Provenance::default()
+        }
+        .attach(&mut result);
+        rig.stores(&ci).action_cache.put(action(), result).await.unwrap();
+        assert_eq!(writer(rig.stores(&pull).action_cache).await.unwrap().identity, expected);
+    }
+}
+
+#[tokio::test]
 async fn only_an_uploader_without_a_scope_writes_shared_records() {
     let (rig, key) = (Rig::new(POLICY).await, action().into());
     for (name, expected) in

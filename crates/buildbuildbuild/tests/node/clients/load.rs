@@ -3,7 +3,10 @@
 
 use bbb_reapi::proto::{
     bytestream::{ReadRequest, WriteRequest},
-    reapi::BatchReadBlobsRequest,
+    reapi::{
+        ActionResult, BatchReadBlobsRequest, OutputFile, UpdateActionResultRequest,
+        action_cache_client::ActionCacheClient,
+    },
 };
 use futures::{StreamExt as _, channel::oneshot, stream};
 
@@ -66,6 +69,33 @@ async fn downloads_use_small_pieces_while_stalled_readers_hold_the_memory() {
         stalled.push(slow.bytestream().read(request.clone()).await.unwrap());
     }
     assert!(client.read(&digest(&blob)).await == blob);
+}
+
+#[tokio::test]
+async fn a_client_may_upload_as_large_a_result_as_a_worker_may_make() {
+    let node = Node::start(&[]).await;
+    let client = Client::new(&node, "bazel", "9.1.0");
+    let upload = async |files| {
+        let file = |number| OutputFile {
+            path: format!("{number:020}"),
+            digest: Some(digest(b"")),
+            ..Default::default()
+        };
+        let result =
+            ActionResult { output_files: (0..files).map(file).collect(), ..Default::default() };
+        let request = UpdateActionResultRequest {
+            action_digest: Some(digest(b"action")),
+            action_result: Some(result),
+            ..Default::default()
+        };
+        let mut cache =
+            ActionCacheClient::new(client.transport()).max_decoding_message_size(usize::MAX);
+        cache.update_action_result(request).await.map(drop)
+    };
+    // Each file takes 92 bytes.
+    upload(170_000).await.unwrap();
+    let refusal = upload(172_000).await.unwrap_err();
+    assert!(refusal.message().contains("fixed limit of 15728640 bytes"), "{refusal}");
 }
 
 #[tokio::test]

@@ -147,8 +147,8 @@ impl Work for WorkClient {
                 let answer =
                     self.peer.call(self.peer.force_permits(), path, request, REQUEST_TIMEOUT);
                 let proto::ToolAnswer { encoded } = answer.await.map_err(work_error)?;
-                let answer = Message::decode(encoded)
-                    .map_err(|_| malformed(bbb_work_wire::Malformed("answer")))?;
+                let answer =
+                    Message::decode(encoded).map_err(|_| malformed(Malformed("answer")))?;
                 Ok(WorkResponse::Tools(answer))
             }
         }

@@ -12,7 +12,7 @@ struct TestCall {
     checkout: &'static str,
     secret: Option<&'static str>,
     previous: Option<&'static str>,
-    tools: Option<&'static str>,
+    tools: Option<u64>,
     is_fresh: bool,
     is_of_ci: bool,
 }
@@ -29,7 +29,7 @@ fn begin(
         key: RunnerKey {
             owner: Owner::Caller("ci".into()),
             image: None,
-            host_tools: call.tools.map(Into::into),
+            host_tools: call.tools,
             user: User::DEFAULT,
             network: Network::Loopback,
         },
@@ -148,8 +148,8 @@ async fn a_step_of_ci_gets_the_runner_of_the_earlier_steps_or_none() {
 async fn after_an_update_of_the_tools_a_runner_serves_only_its_ci_job() {
     let pool = Arc::new(Pool::new(HOLD));
     let step = |id, job, tools| TestCall { tools: Some(tools), is_of_ci: true, ..call(id, job) };
-    assert_eq!(run(&pool, step("a1", "a", "old")), "new a1");
-    assert_eq!(run(&pool, step("a2", "a", "new")), "own a1");
+    assert_eq!(run(&pool, step("a1", "a", 1)), "new a1");
+    assert_eq!(run(&pool, step("a2", "a", 2)), "own a1");
     tokio::time::advance(HOLD).await;
-    assert_eq!(run(&pool, step("b1", "b", "new")), "new b1");
+    assert_eq!(run(&pool, step("b1", "b", 2)), "new b1");
 }

@@ -33,6 +33,25 @@ async fn long_output_arrives_whole_although_a_daemon_holds_the_pipes() {
     }
 }
 
+/// The script does what Node.js does before it exits.
+#[tokio::test]
+async fn the_streams_stay_blocking_and_the_pipes_of_the_action_need_not() {
+    bbb_testing::needs!(Sandbox);
+    let by_ioctl = "ioctl(STDOUT, 0x5421, $on = pack('i', 1))";
+    let by_fcntl = "fcntl(STDOUT, F_SETFL, O_NONBLOCK)";
+    for rig in Rig::all().await {
+        for unblock in [by_ioctl, by_fcntl] {
+            let perl = format!(r#"{unblock} or die; print STDERR syswrite(STDOUT, 'x' x 5e6)"#);
+            let perl = format!(r#"perl -MFcntl -e "{}""#, perl.replace('$', "\\$"));
+            let finished = rig.script(&perl).await;
+            assert_eq!((finished.stdout.len(), &*finished.stderr), (5_000_000, "5000000"));
+            let piped =
+                rig.script(&format!("rm -f fifo; mkfifo fifo; exec 3<>fifo; {perl} >fifo")).await;
+            assert!(piped.stderr.parse::<u32>().unwrap() < 5_000_000, "{}", piped.stderr);
+        }
+    }
+}
+
 #[tokio::test]
 async fn one_file_for_both_streams_preserves_their_order() {
     bbb_testing::needs!(Sandbox);

@@ -60,7 +60,7 @@ impl Recorded {
     }
 
     pub(super) fn suits(&self, tree: &Arc<Subtree>) -> bool {
-        self.reads.fingerprint(tree, self.command, &self.run.tools) == self.run.fingerprint
+        self.reads.fingerprint(tree, self.command, "") == self.run.fingerprint
     }
 }
 
@@ -211,11 +211,7 @@ async fn executor(
         ..NodeCoordinator::new("worker", Arc::new(Instances::new(move |_| stores.clone())))
     };
     // As compilers, the scripts are recorded whatever they do to their inputs.
-    let settings = Settings {
-        host_tools: Some("tools".into()),
-        plain_bytes: 0,
-        ..Settings::new("worker", folder)
-    };
+    let settings = Settings { plain_bytes: 0, ..Settings::new("worker", folder) };
     let local =
         LocalExecutor::new(settings, Arc::new(member), Arc::new(sandbox.await.unwrap()), tasks)
             .unwrap();

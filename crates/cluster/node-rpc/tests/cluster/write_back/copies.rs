@@ -7,7 +7,7 @@ use std::{
 };
 
 use bbb_dyn_async::dyn_async;
-use bbb_store::{ActionCache, TrustCutoff, Trusted, conformance};
+use bbb_store::{ActionCache, Provenance, TrustCutoff, Trusted, conformance, write_time};
 use bbb_tiers::WriteBackSettings;
 
 use super::*;
@@ -110,6 +110,31 @@ async fn writer_that_vanishes_with_its_disk_loses_nothing() {
         let stored = c.bucket.cas(&instance()).get(*digest, ReadOptions::ALL).await.unwrap();
         assert!(conformance::read_all(stored).await.unwrap() == *bytes);
         assert_eq!(stored_exit_code(&rig, *digest).await, Some(exit_code));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_is_in_the_bucket_when_it_is_acknowledged_although_a_clock_is_ahead() {
+    let rig = cluster([(); 3].map(|()| flushing_every(NEVER))).await;
+    let [a, b, c] = NAMES.map(|name| rig.node(name));
+    let action = blob(100).0;
+    let upload = async |exit_code| {
+        let mut result = result(exit_code);
+        Provenance { may_replace: true, ..Provenance::default() }.attach(&mut result);
+        write_result(a, action, result).await;
+    };
+    for _ in 0..2 {
+        upload(1).await;
+        assert_eq!(stored_exit_code(&rig, action).await, None, "nothing else was replaced");
+    }
+    let mut ahead = result(2);
+    write_time::set(&mut ahead, SystemTime::now() + Duration::from_mins(1));
+    b.results().put(action, ahead).await.unwrap();
+
+    upload(3).await;
+    assert_eq!(stored_exit_code(&rig, action).await, Some(3));
+    for node in [a, b, c] {
+        assert_eq!(exit_code(node, action).await, Some(3));
     }
 }
 

@@ -237,10 +237,42 @@ async fn endless_framing_without_data_times_out() {
 }
 
 #[tokio::test]
+async fn a_gzip_response_is_decoded_as_bazel_would_unless_the_checksum_is_of_its_bytes() {
+    let gzip = |bytes: &[u8]| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+        std::io::Write::write_all(&mut encoder, bytes).unwrap();
+        encoder.finish().unwrap()
+    };
+    let serving =
+        |body: &[u8]| Server::always(with_headers("200 OK", &[("content-encoding", "gzip")], body));
+    let plain = b"plain".to_vec();
+    let packed = gzip(&plain);
+    let server = serving(&packed).await;
+    for (path, checksum_of, expected) in [
+        ("/a.json", Some(&plain), &plain),
+        ("/a.json", Some(&packed), &packed),
+        ("/a.json", None, &plain),
+        ("/a.tar.gz", None, &packed),
+        ("/a.tgz", Some(&plain), &plain),
+    ] {
+        let rig = Rig::new(LOOPBACK);
+        let checksum = checksum_of.map(|bytes| sri(bytes));
+        let qualifiers = Vec::from_iter(checksum.iter().map(|sri| ("checksum.sri", sri.as_str())));
+        let found = rig.fetch(&[&server.url(path)], &qualifiers).await.unwrap();
+        assert_eq!(rig.bytes(&found).await, *expected, "{path}");
+    }
+    let bomb = gzip(&vec![0; LIMIT_BYTES as usize + 1]);
+    for (body, expected) in [(&bomb, FetchStatus::Exhausted), (&plain, FetchStatus::Aborted)] {
+        let rig = Rig::new(LOOPBACK);
+        assert_eq!(rig.failure(&[&serving(body).await.url("/")], &[]).await.0, expected);
+        rig.assert_store_empties().await;
+    }
+}
+
+#[tokio::test]
 async fn encoded_response_requires_a_checksum() {
     let chunks = "6\r\nzipped\r\n0\r\n\r\n";
     for (headers, is_plain) in [
-        ("content-length: 6\r\ncontent-encoding: gzip\r\n\r\nzipped".to_owned(), false),
         ("content-length: 6\r\ncontent-encoding: identity, br\r\n\r\nzipped".to_owned(), false),
         (
             "content-length: 6\r\ncontent-encoding: identity\r\ncontent-encoding: x\r\n\r\nzipped"
