@@ -304,7 +304,10 @@ fn read_until_dropped(readiness: &OwnedFd, watch: &Weak<ToolWatch>) {
 fn links_by_target(links: &BTreeSet<PathBuf>) -> HashMap<PathBuf, Vec<PathBuf>> {
     let mut by_target = HashMap::<_, Vec<_>>::new();
     for link in links {
-        if let Ok(target) = link.canonicalize() {
+        // A link such as `/usr/bin/X11 -> .` would count as used with every file beside it.
+        if let Ok(target) = link.canonicalize()
+            && !link.starts_with(&target)
+        {
             by_target.entry(target).or_default().push(link.clone());
         }
     }

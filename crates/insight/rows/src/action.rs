@@ -241,7 +241,7 @@ text_enum! {
         /// An earlier run suits the action, but its result is missing from the client's cache.
         ResultGone = "result_gone",
         /// An earlier run suits the action, but no attached worker has the programs that it ran
-        /// with.
+        /// with. Only 0.7.0 and earlier record this.
         OtherTools = "other_tools",
         /// Reuse has given a wrong result for this command, or the list of such commands cannot be
         /// read.
