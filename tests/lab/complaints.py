@@ -6,6 +6,8 @@ from pathlib import Path
 
 # Half a minute after a test has killed a node.
 _NODE_IS_MISSING = 'New health finding finding="machine_missing"'
+# The nodes of all tests share one user's inotify watches. Only CI raises that limit.
+_LACKS_WATCHES = "Failed to watch the folders of the worker's tools"
 _WORK_FAILS = "storage is unavailable|New health finding|Task failed because of a fault|Failed to cache the result"
 
 OPEN_PORT = "anyone who can reach .* can run commands on"
@@ -25,6 +27,6 @@ BUCKET_IS_DAMAGED = f"{_WORK_FAILS}|in the bucket is (damaged|unreadable)|The bu
 
 def unexpected(logs: Iterable[Path], patterns: Iterable[str] = ()) -> list[str]:
     """The warnings and errors that match none of the patterns."""
-    expected = re.compile("|".join([_NODE_IS_MISSING, *patterns]))
+    expected = re.compile("|".join([_NODE_IS_MISSING, _LACKS_WATCHES, *patterns]))
     lines = (line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log.read_text(errors="replace")))
     return [line for line in lines if not expected.search(line)]

@@ -135,8 +135,23 @@ impl OpenInventory {
             self.inventory.workers.get_mut(&report.worker)?.seen_ms = Some(self.inventory.clock_ms);
             self.extend_toolset(report, unix_ms);
         }
-        let recorded = self.toolset_of(report).map_or(0, |toolset| toolset.tools.len() as u32);
+        let recorded = self
+            .toolset_of(report.toolset, &report.worker)
+            .map_or(0, |toolset| toolset.tools.len() as u32);
         Some(Answer { revision: 0, recorded, to_check })
+    }
+
+    /// Adds what another leader has recorded. Only this leader's workers judge it.
+    pub(crate) fn add_toolsets_of(&mut self, other: &Inventory) {
+        let own = self.inventory.toolsets.iter();
+        let sizes: BTreeMap<_, _> = own.map(|toolset| (toolset.id, toolset.tools.len())).collect();
+        for toolset in &other.toolsets {
+            if sizes.get(&toolset.id).is_none_or(|size| *size < toolset.tools.len()) {
+                let tools = toolset.tools.iter().filter_map(|id| other.tools.get(&id));
+                let tools = tools.map(|tool| self.id_of(tool)).collect();
+                self.add_to_toolset(Toolset { tools, ..toolset.clone() });
+            }
+        }
     }
 
     /// Forgets the workers that have long been absent and decide nothing.
@@ -150,9 +165,9 @@ impl OpenInventory {
         self.checks.retain(|name, _| workers.contains_key(name));
     }
 
-    fn toolset_of(&mut self, report: &Report) -> Option<&mut Toolset> {
+    fn toolset_of(&mut self, id: u64, worker: &str) -> Option<&mut Toolset> {
         let mut newest_first = self.inventory.toolsets.iter_mut().rev();
-        newest_first.find(|toolset| toolset.id == report.toolset && toolset.worker == report.worker)
+        newest_first.find(|toolset| toolset.id == id && toolset.worker == worker)
     }
 
     fn unchecked_names(&self, report: &Report) -> Vec<String> {
@@ -191,7 +206,9 @@ impl OpenInventory {
     }
 
     fn extend_toolset(&mut self, report: &Report, unix_ms: u64) {
-        let recorded = self.toolset_of(report).map_or(0, |toolset| toolset.tools.len());
+        let recorded = self
+            .toolset_of(report.toolset, &report.worker)
+            .map_or(0, |toolset| toolset.tools.len());
         // Otherwise the report is a repeated one, or this leader lacks its predecessors.
         if report.used.is_empty() || u64::from(report.used_from) != recorded {
             return;
@@ -201,19 +218,23 @@ impl OpenInventory {
             used.insert(self.id_of(tool));
             self.note_version(&report.worker, tool, unix_ms);
         }
-        for pool in &report.pools {
-            *self.used_in_pool.entry(pool.clone()).or_default() |= &used;
-        }
-        match self.toolset_of(report) {
-            Some(toolset) => toolset.tools |= used,
-            None => self.inventory.toolsets.push(Toolset {
-                id: report.toolset,
-                worker: report.worker.clone(),
-                pools: report.pools.clone(),
-                tools: used,
-            }),
-        }
         self.has_changed = true;
+        self.add_to_toolset(Toolset {
+            id: report.toolset,
+            worker: report.worker.clone(),
+            pools: report.pools.clone(),
+            tools: used,
+        });
+    }
+
+    fn add_to_toolset(&mut self, more: Toolset) {
+        for pool in &more.pools {
+            *self.used_in_pool.entry(pool.clone()).or_default() |= &more.tools;
+        }
+        match self.toolset_of(more.id, &more.worker) {
+            Some(toolset) => toolset.tools |= more.tools,
+            None => self.inventory.toolsets.push(more),
+        }
         while self.inventory.toolsets.len() > MAX_TOOLSETS || self.ids.len() > MAX_TOOLS {
             self.forget_oldest_toolsets();
         }

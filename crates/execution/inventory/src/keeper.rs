@@ -79,15 +79,15 @@ impl Keeper {
             tracing::info!(%error, "Failed to read the inventory of the workers' tools; will retry");
             sleep(TICK).await;
         }
+        let mut was_failing = false;
         loop {
             let _is_tick = timeout(TICK, self.has_changed.notified()).await;
-            match self.save_if_changed().await {
-                Ok(()) => sleep(MIN_SAVE_INTERVAL).await,
-                Err(error) => {
-                    tracing::info!(%error, "Failed to store the inventory of the workers' tools; will retry");
-                    sleep(TICK).await;
-                }
+            let saved = self.save_if_changed().await;
+            if let (Err(error), false) = (&saved, was_failing) {
+                tracing::info!(%error, "Failed to store the inventory of the workers' tools; will retry");
             }
+            was_failing = saved.is_err();
+            sleep(if was_failing { TICK } else { MIN_SAVE_INTERVAL }).await;
         }
     }
 
@@ -105,7 +105,13 @@ impl Keeper {
     }
 
     async fn save_if_changed(&self) -> io::Result<()> {
-        let Some(saved) = lock(&self.term).as_mut().and_then(Term::due_save) else { return Ok(()) };
+        if !lock(&self.term).as_mut().is_some_and(Term::is_save_due) {
+            return Ok(());
+        }
+        let stored = Saved::read(&*self.store).await?;
+        let Some(saved) = lock(&self.term).as_mut().map(|term| term.next_save(&stored)) else {
+            return Ok(());
+        };
         let revision = saved.revision;
         let deciding_workers = saved.inventory.deciding_workers();
         saved.write(&*self.store).await?;
@@ -119,12 +125,11 @@ impl Keeper {
 }
 
 impl Term {
-    /// What is to be stored now, if anything.
-    fn due_save(&mut self) -> Option<Saved> {
+    fn is_save_due(&mut self) -> bool {
         self.open.forget_absent_workers();
         let inventory = &self.open.inventory;
         if inventory.toolsets.is_empty() {
-            return None;
+            return false;
         }
         if std::mem::take(&mut self.open.has_changed)
             || inventory.deciding_workers() != self.deciding_workers
@@ -133,11 +138,16 @@ impl Term {
             self.is_unsaved = true;
         }
         self.is_unsaved |= self.repeat_at.take_if(|at| *at <= Instant::now()).is_some();
-        self.is_unsaved.then(|| Saved {
-            revision: bbb_sync::random(),
-            saved_ms: unix_ms(wall_clock()),
-            inventory: inventory.clone(),
-        })
+        self.is_unsaved
+    }
+
+    fn next_save(&mut self, stored: &Saved) -> Saved {
+        // Its writer is an earlier leader, or that of another cluster on the same bucket.
+        if stored.revision != self.revision {
+            self.open.add_toolsets_of(&stored.inventory);
+        }
+        let inventory = self.open.inventory.clone();
+        Saved { revision: bbb_sync::random(), saved_ms: unix_ms(wall_clock()), inventory }
     }
 }
 

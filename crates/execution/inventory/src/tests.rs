@@ -109,6 +109,24 @@ async fn a_difference_names_the_files_and_waits_two_days_for_an_update_despite_r
     assert_eq!(after(49), Some(format!("one and two differ in {}", Rig::name("gcc"))));
 }
 
+#[tokio::test(start_paused = true)]
+async fn two_clusters_on_one_bucket_share_the_results_of_equal_tools() {
+    let mut here = Rig::new(Duration::ZERO).await;
+    let mut there = here.other_cluster_on_its_bucket().await;
+    let foreign = there.start("there", "").await.run(&["gcc"]).await.unwrap();
+    sleep(NOTICED_WITHIN).await;
+    let worker = here.start("here", "").await;
+    worker.run(&["perl"]).await.unwrap();
+    sleep(NOTICED_WITHIN).await;
+    assert_eq!(here.verdicts().of_result(foreign, "", /* written_ms */ 0), Verdict::Current);
+    worker.install("gcc", "new");
+    sleep(NOTICED_WITHIN).await;
+    assert_eq!(
+        [here.verdict(foreign, ""), there.verdict(foreign, "")],
+        [Rig::changed("gcc"), Verdict::Current]
+    );
+}
+
 fn report(toolset: u64, tools: &[&str]) -> Report {
     let tool = |name: &&str| Tool { name: (*name).into(), version: vec![1] };
     let used: Vec<_> = tools.iter().map(tool).collect();

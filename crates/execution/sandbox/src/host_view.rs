@@ -63,7 +63,7 @@ const MAX_SEARCHED_FOLDERS: usize = 10_000;
 const USR_LOCAL: &str = "/usr/local";
 
 /// Each is a mount that every action copies.
-const MAX_PARTS_AROUND_MOUNTS: usize = 64;
+const MAX_PARTS_AROUND_MOUNTS: usize = 256;
 
 /// A change that shows in no watched path is noticed after this time.
 const MAX_AGE: Duration = Duration::from_secs(10);

@@ -73,7 +73,14 @@ impl Rig {
             wait_put_per_call: latency,
             ..Default::default()
         };
-        let store: Arc<dyn ObjectStore> = Arc::new(ThrottledStore::new(InMemory::new(), config));
+        Self::on(Arc::new(ThrottledStore::new(InMemory::new(), config))).await
+    }
+
+    pub(super) async fn other_cluster_on_its_bucket(&self) -> Self {
+        Self::on(Arc::clone(&self.store)).await
+    }
+
+    async fn on(store: Arc<dyn ObjectStore>) -> Self {
         let leader = Arc::<CurrentLeader>::default();
         let follower = Follower::open(Arc::clone(&store)).await.unwrap();
         let following = TaskGroup::new("follower");
