@@ -61,6 +61,12 @@ async fn a_worker_that_fails_everything_is_taken_out_and_named() {
     assert_eq!(run(0).await, 0);
     let _bad = bad_worker(bucket.path(), &good).await;
     good.await_text("/api/v1/scale", r#""slots":2"#).await;
+    // A worker's first action may wait for the watch of its tools, while the other takes them all.
+    let properties =
+        vec![reapi::platform::Property { name: "worker-name".into(), value: "bad".into() }];
+    let first =
+        reapi::Action { platform: Some(reapi::Platform { properties }), ..Default::default() };
+    good.execute(good.upload(&Files::new(), "true", first).await).await;
 
     let codes = join_all((1..40).map(run)).await;
     assert_eq!(codes.iter().filter(|code| **code != 0).count(), 2);

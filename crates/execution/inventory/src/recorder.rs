@@ -31,7 +31,7 @@ impl Viewer for Arc<dyn Sandbox> {
 
 /// Records the toolsets of one worker.
 pub struct ToolRecorder {
-    viewer: Box<dyn Viewer>,
+    pub(crate) viewer: Box<dyn Viewer>,
     versions: Arc<Versions>,
     /// Locked while new tools are hashed, because the commands that end meanwhile may have used
     /// them too.

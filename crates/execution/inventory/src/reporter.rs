@@ -58,6 +58,7 @@ impl Reporter {
     async fn run(&self) {
         let mut progress = Progress::default();
         let mut checked_at = Instant::now();
+        let mut has_prepared_view = false;
         loop {
             if self.take_outdated_view().await || checked_at.elapsed() >= self.check_every {
                 checked_at = Instant::now();
@@ -68,6 +69,13 @@ impl Reporter {
             match self.report(&mut progress).await {
                 Some(Outcome::HasMore) => {}
                 Some(Outcome::Complete) => {
+                    // The pool's actions use the host's files, so the first one need not wait.
+                    if !has_prepared_view
+                        && progress.checked.keys().any(|name| name.starts_with('/'))
+                    {
+                        has_prepared_view = true;
+                        let _repeated_by_actions = self.recorder.viewer.tool_view().await;
+                    }
                     let wait = REPORT_EVERY.min(self.check_every);
                     let _is_due = timeout(wait, self.recorder.has_news.notified()).await;
                 }

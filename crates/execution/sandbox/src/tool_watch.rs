@@ -141,12 +141,12 @@ impl ToolView for ToolWatch {
 impl State {
     fn watch_trees(&mut self, mut waiting: Vec<PathBuf>) -> io::Result<()> {
         let Some(changes) = &mut self.changes else { return Ok(()) };
-        let mut folders = Vec::new();
         while let Some(folder) = waiting.pop() {
             // Before the listing, so that no new entry is missed.
-            changes.add(&folder, &folder, CHANGES)?;
-            // Actions cannot list the folder either.
-            let Ok(entries) = fs::read_dir(self.overlays.path_of(&folder)) else { continue };
+            let is_shown =
+                self.opens.add(&self.overlays.path_of(&folder), &folder, WatchFlags::OPEN)?
+                    && changes.add(&folder, &folder, CHANGES)?;
+            let Some(Ok(entries)) = is_shown.then(|| fs::read_dir(&folder)) else { continue };
             for entry in entries {
                 let entry = entry?;
                 let kind = entry.file_type()?;
@@ -156,11 +156,6 @@ impl State {
                     self.links.insert(folder.join(entry.file_name()));
                 }
             }
-            folders.push(folder);
-        }
-        // After all listings, whose opens would fill the queue.
-        for folder in folders {
-            self.opens.add(&self.overlays.path_of(&folder), &folder, WatchFlags::OPEN)?;
         }
         Ok(())
     }
@@ -260,15 +255,17 @@ impl Watches {
         Ok(Self { inotify, folders: HashMap::new() })
     }
 
-    /// Watches the folder at `path`, unless it is gone or closed to this user.
-    fn add(&mut self, path: &Path, folder: &Path, events: WatchFlags) -> io::Result<()> {
+    /// Watches the folder at `path`. Returns false if it is gone, hidden or closed to this user.
+    fn add(&mut self, path: &Path, folder: &Path, events: WatchFlags) -> io::Result<bool> {
         let flags = events | WatchFlags::ONLYDIR | WatchFlags::DONT_FOLLOW;
         match inotify::add_watch(&self.inotify, path, flags) {
             Ok(watch) => _ = self.folders.insert(watch, folder.to_owned()),
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS | Errno::NAMETOOLONG) => {}
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS | Errno::NAMETOOLONG) => {
+                return Ok(false);
+            }
             Err(error) => return Err(error.into()),
         }
-        Ok(())
+        Ok(true)
     }
 
     /// The queued events about entries of the folders. `None` if some are lost.
