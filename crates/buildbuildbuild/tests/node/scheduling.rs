@@ -1,7 +1,6 @@
 //! What the scheduler learns from real workers, and what the pages say of it.
 
-use bbb_reapi::proto::reapi;
-use bbb_reapi::proto::reapi::execution_client::ExecutionClient;
+use bbb_reapi::proto::reapi::{self, execution_client::ExecutionClient};
 use futures::future::join_all;
 
 use crate::{
