@@ -156,7 +156,12 @@ impl LauncherConnection {
 
     /// Asks the launcher to kill the action `id`.
     pub(crate) fn cancel(&self, id: u64) {
-        if let Ok(frame) = wire::to_frame(&Call::Cancel(id)) {
+        self.notify(&Call::Cancel(id));
+    }
+
+    /// Sends a call that has no answer.
+    pub(crate) fn notify(&self, call: &Call) {
+        if let Ok(frame) = wire::to_frame(call) {
             let _ = self.frames.send((frame, Vec::new()));
         }
     }

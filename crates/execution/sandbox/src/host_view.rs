@@ -137,16 +137,20 @@ impl HostView {
     }
 }
 
+/// Whether `path` is in one of the [`TOOL_FOLDERS`].
+pub(crate) fn is_tool(path: &Path) -> bool {
+    TOOL_FOLDERS.iter().any(|folder| path.starts_with(folder))
+}
+
 /// Returns those of `mounted` that are tools. An overlay cannot show a folder with a mount below it,
 /// so the parts of such a folder are added to `mounted`, and returned in its place.
 fn add_tool_parts(mounted: &mut Vec<PathBuf>) -> Vec<PathBuf> {
-    let is_tool = |path: &&PathBuf| TOOL_FOLDERS.iter().any(|folder| path.starts_with(folder));
     let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mount_points: Vec<_> = crate::launcher::mount_points(&table).collect();
     let has_mount =
         |path: &Path| mount_points.iter().any(|point| point.starts_with(path) && point != path);
     let (mut waiting, mut tools): (VecDeque<_>, VecDeque<_>) =
-        mounted.iter().filter(is_tool).cloned().partition(|path| has_mount(path));
+        mounted.iter().filter(|path| is_tool(path)).cloned().partition(|path| has_mount(path));
     let mut room = MAX_PARTS_AROUND_MOUNTS;
     while let Some(folder) = waiting.pop_front() {
         let is_folder = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());

@@ -64,7 +64,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-use rustix::event::{PollFd, PollFlags};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions};
 
@@ -91,6 +91,10 @@ const LAUNCHER_ID: u64 = 0;
 
 /// Bytes that are read from the node at a time.
 const READ_BYTES: usize = 64 << 10;
+
+/// After a change of the host's tools, running actions and runners see each further change within
+/// this time.
+const REFRESH_TOOLS_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 
 /// Turns this process into a launcher if it was started as one, and then does not return.
 ///
@@ -200,10 +204,7 @@ impl SharedState {
     /// Fails if the launcher died before this init set its parent-death signal.
     pub(crate) fn check_launcher_alive(&self) -> Result<(), SetupError> {
         let mut events = [PollFd::new(&self.liveness_pipe, PollFlags::IN)];
-        match rustix::event::poll(
-            &mut events,
-            Some(&rustix::time::Timespec { tv_sec: 0, tv_nsec: 0 }),
-        ) {
+        match rustix::event::poll(&mut events, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })) {
             Ok(0) => Ok(()),
             _ => {
                 Err(SetupError::new(SetupStep::DeathSignal, std::io::ErrorKind::BrokenPipe.into()))
@@ -244,9 +245,17 @@ fn serve(calls: OwnedFd, reports: OwnedFd) -> i32 {
         let signals = sys::signal_descriptor()?;
         let features = shared.features(cgroups.as_ref().map(CgroupPool::version));
         init::send(&Report::Ready(features), &reports);
-        let mount_points = MountPoints::default();
-        let running = HashMap::new();
-        Launcher { calls, reports: &reports, signals, shared, cgroups, mount_points, running }.run()
+        let launcher = Launcher {
+            calls,
+            reports: &reports,
+            signals,
+            shared,
+            cgroups,
+            mount_points: MountPoints::default(),
+            running: HashMap::new(),
+            has_outdated_tools: false,
+        };
+        launcher.run()
     });
     match outcome {
         Ok(()) => 0,
@@ -282,6 +291,8 @@ struct Launcher<'a> {
     mount_points: MountPoints,
     /// Running actions by the pid of their init.
     running: HashMap<Pid, RunningAction>,
+    /// Whether the node has sent [`Call::ToolsChanged`]. It reports no further change.
+    has_outdated_tools: bool,
 }
 
 impl Launcher<'_> {
@@ -293,7 +304,8 @@ impl Launcher<'_> {
                     PollFd::new(&self.calls, PollFlags::IN),
                     PollFd::new(&self.signals, PollFlags::IN),
                 ];
-                match rustix::event::poll(&mut events, None) {
+                let timeout = self.has_outdated_tools.then_some(&REFRESH_TOOLS_EVERY);
+                match rustix::event::poll(&mut events, timeout) {
                     Err(Errno::INTR) => continue,
                     polled => polled.during(SetupStep::Poll)?,
                 };
@@ -314,6 +326,11 @@ impl Launcher<'_> {
                     self.handle_call(call);
                 }
             }
+            if self.has_outdated_tools
+                && let Some(template) = &self.shared.template
+            {
+                template.refresh_overlays();
+            }
         }
         self.shut_down();
         Ok(())
@@ -322,6 +339,7 @@ impl Launcher<'_> {
     fn handle_call(&mut self, call: Call) {
         match call {
             Call::Configure(_) => {}
+            Call::ToolsChanged => self.has_outdated_tools = true,
             Call::Run(launch) => {
                 let id = launch.id;
                 if let Err(error) = self.launch(*launch) {

@@ -30,7 +30,7 @@ use crate::wire;
 use crate::{Capabilities, Config, Mode, Process as _, Sandbox, Spawned, is_normal_path};
 use crate::{Control as _, Session, control::ControlSocket};
 use crate::{Enforced, Enforcement, HostUser, SYSTEM_FOLDERS, SandboxFeatures, TOPOLOGY_FOLDERS};
-use crate::{Error, StartError};
+use crate::{Error, StartError, host_view::is_tool};
 use crate::{Exit, Request, Staging, Status, ToolView, TopLayer};
 
 /// A [`Sandbox`] whose commands are run by a launcher process, which is started again when it is
@@ -308,7 +308,8 @@ impl LinuxSandbox {
             return Err(Error::Invalid(unavailable_reason));
         }
         let guard = request.guard.take();
-        let uses_tools = request.image.is_none() && trial.is_none();
+        let images_see_tools = self.config.image_folders.iter().any(|folder| is_tool(folder));
+        let uses_tools = trial.is_none() && (request.image.is_none() || images_see_tools);
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let frame =
             wire::to_frame(&Call::Run(Box::new(LaunchRequest::new(id, request, trial, kind))))

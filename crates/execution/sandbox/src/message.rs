@@ -225,6 +225,8 @@ pub(crate) enum Call {
     Run(Box<LaunchRequest>),
     /// Kills the action with this id, if it is running.
     Cancel(u64),
+    /// The host has changed a file that the overlays of the tool folders may have cached.
+    ToolsChanged,
 }
 
 /// An out-of-memory kill while an action ran.

@@ -5,7 +5,8 @@
 //!
 //! An overlay keeps showing a file that it has looked up after the host has replaced that file. So
 //! a second inotify instance watches the host's folders, and the launcher is replaced when a change
-//! concerns a name that the overlay has cached.
+//! concerns a name that the overlay has cached. The old launcher then keeps emptying the caches of
+//! its overlays, for the actions and runners that it still has.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
@@ -23,6 +24,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 use crate::ToolView;
+use crate::connection::LauncherConnection;
+use crate::message::Call;
 
 /// The kernel queues 16,384 events. Reading them in batches saves a wake-up for each.
 const READ_EVERY: Duration = Duration::from_millis(10);
@@ -56,6 +59,7 @@ pub(crate) struct ToolWatch {
 
 struct State {
     overlays: Arc<ToolOverlays>,
+    launcher: Weak<LauncherConnection>,
     opens: Watches,
     /// `None` once the view is outdated.
     changes: Option<Watches>,
@@ -76,7 +80,10 @@ struct Watches {
 
 impl ToolWatch {
     /// Watches each folder of `overlays` twice, which blocks for some 100 ms.
-    pub(crate) fn start(overlays: Arc<ToolOverlays>) -> io::Result<Arc<Self>> {
+    pub(crate) fn start(
+        overlays: Arc<ToolOverlays>,
+        launcher: Weak<LauncherConnection>,
+    ) -> io::Result<Arc<Self>> {
         let opens = Watches::new()?;
         let changes = Watches::new()?;
         // Unlike a duplicate, a registration does not keep an instance open.
@@ -87,6 +94,7 @@ impl ToolWatch {
         }
         let mut state = State {
             overlays: Arc::clone(&overlays),
+            launcher,
             opens,
             changes: Some(changes),
             links: overlays.links.iter().cloned().collect(),
@@ -106,7 +114,7 @@ impl ToolWatch {
 
     /// Notes that no further action starts in this view.
     pub(crate) fn retire(&self) {
-        self.updated().changes = None;
+        self.updated().mark_outdated();
     }
 
     /// The state after all events so far.
@@ -114,7 +122,7 @@ impl ToolWatch {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.read_opens();
         if !state.is_unchanged() {
-            state.changes = None;
+            state.mark_outdated();
         }
         state
     }
@@ -139,6 +147,14 @@ impl ToolView for ToolWatch {
 }
 
 impl State {
+    fn mark_outdated(&mut self) {
+        if self.changes.take().is_some()
+            && let Some(launcher) = self.launcher.upgrade()
+        {
+            launcher.notify(&Call::ToolsChanged);
+        }
+    }
+
     fn watch_trees(&mut self, mut waiting: Vec<PathBuf>) -> io::Result<()> {
         let Some(changes) = &mut self.changes else { return Ok(()) };
         while let Some(folder) = waiting.pop() {

@@ -14,7 +14,9 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 
-use rustix::mount::{MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags};
+use rustix::mount::{
+    FsPickFlags, MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags,
+};
 
 use super::cgroupfs::CGROUP_ROOT;
 use super::identity::{self, Folder};
@@ -150,6 +152,15 @@ impl RootTemplate {
             descriptors::send(node, &flags, &[root]).during(SetupStep::MountRoot)?;
         }
         Ok(())
+    }
+
+    /// Makes the overlays show the host's current files, except those that a process has open. The
+    /// kernel drops a file system's cached lookups when that file system is remounted.
+    pub(super) fn refresh_overlays(&self) {
+        for overlay in &self.overlays {
+            // It fails if another mount hides the overlay.
+            let _ = remount_read_only(overlay);
+        }
     }
 
     /// Translates a path of the node to its location under [`FOLDERS`].
@@ -299,6 +310,12 @@ fn mount_tool_overlay(base: &Path, folder: &OwnedFd, target: &Path) -> io::Resul
         flags,
         CString::new(options)?.as_c_str(),
     )?)
+}
+
+fn remount_read_only(mount_point: &Path) -> rustix::io::Result<()> {
+    let context = rustix::mount::fspick(rustix::fs::CWD, mount_point, FsPickFlags::FSPICK_CLOEXEC)?;
+    rustix::mount::fsconfig_set_flag(&context, "ro")?;
+    rustix::mount::fsconfig_reconfigure(&context)
 }
 
 /// Keeps the mode and the time, which tools compare with those of their caches.

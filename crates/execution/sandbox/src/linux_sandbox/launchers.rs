@@ -59,8 +59,9 @@ impl LinuxSandbox {
         }
         if uses_tools && let Tools::Unused(overlays) = &current.tools {
             let overlays = Arc::clone(overlays);
-            let started = tokio::task::spawn_blocking(move || ToolWatch::start(overlays)).await;
-            match started.map_err(|_| StartError::Ended)? {
+            let launcher = Arc::downgrade(&current.connection);
+            let start = move || ToolWatch::start(overlays, launcher);
+            match tokio::task::spawn_blocking(start).await.map_err(|_| StartError::Ended)? {
                 Ok(watch) => current.tools = Tools::Watched(watch),
                 Err(error) => {
                     tracing::warn!(%error, "Failed to watch the folders of the worker's tools, so cached results follow only /usr/bin and /usr/local/bin. Raise the sysctls fs.inotify.max_user_watches and max_user_instances, and restart the worker");
