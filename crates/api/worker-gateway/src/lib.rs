@@ -105,12 +105,14 @@ impl ExternalWorkers for GatewayService {
 
     async fn report_tools(
         &self,
-        request: Request<ToolReport>,
+        request: Request<Streaming<ToolReport>>,
     ) -> Result<Response<ToolAnswer>, Status> {
-        let (headers, extensions, report) = request.into_parts();
+        let (headers, extensions, mut incoming) = request.into_parts();
         let worker =
             AuthenticatedWorker::authenticate(&self.0.gate, headers.into_headers(), &extensions)
                 .await?;
+        let report = incoming.message().await?;
+        let report = report.ok_or_else(|| Status::invalid_argument("the report is missing"))?;
         self.0.report_tools(&worker, report).await.map(Response::new)
     }
 }
