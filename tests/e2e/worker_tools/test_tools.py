@@ -1,4 +1,6 @@
+import asyncio
 import hashlib
+import os
 import shutil
 import uuid
 from collections.abc import Callable
@@ -11,6 +13,7 @@ from lab.cluster import Cluster
 from lab.processes import bind, run
 from lab.project import LIBRARY, Project
 from lab.registry import running_registry
+from lab.runners import Checkout
 from lab.settings import CLIENTS
 from lab.tasks import wait_until
 
@@ -78,6 +81,42 @@ async def test_a_program_that_was_missing_runs_as_soon_as_it_is_installed(cluste
     assert await output(client, action) == ("old", False)
     machine.install("/usr/lib/our/deep/tool", printing("new"))
     await until_missed(client, action)
+
+
+async def test_a_tool_that_actions_may_no_longer_use_counts_as_changed(cluster: Cluster, work: Path) -> None:
+    cluster.environment |= QUICK_CHECKS
+    machine = Machine(work / "machine")
+    updates: dict[str, Callable[[], None]] = {
+        "/opt/our/bin/tool": lambda: os.chown(machine.root / "opt/our", 4321, 4321),
+        "/usr/bin/our-cc": lambda: (machine.root / "usr/bin/our-cc").chmod(0o700),
+    }
+    for path in updates:
+        machine.install(path, printing("old"))
+    client = cluster.client(await machine.start(cluster))
+    for path, update in updates.items():
+        assert await output(client, script(path)) == ("old", False)
+        update()
+        await until_missed(client, script(path))
+
+
+async def test_commands_that_span_an_update_see_the_new_files_and_give_no_hit(cluster: Cluster, work: Path) -> None:
+    machine = Machine(work / "machine")
+    machine.install("/opt/sdk/lib/version", "old")
+    machine.install("/usr/bin/our-cc", printing("old"))
+    node = await machine.start(cluster, "--worker_slots=2")
+    client, job = cluster.client(node), Checkout(work / "origin", node.url)
+    job.environment["BBB_JOB"] = "1"
+    await job.shell("cat /opt/sdk/lib/version; our-cc")
+    waits_for_update = "until grep -q new /opt/sdk/lib/version; do sleep 0.$((1)); done; our-cc"
+    spanning = asyncio.create_task(output(client, script(waits_for_update)))
+    await wait_until("the action runs", lambda: node.runs("sleep 0.1"), 60)
+
+    machine.install("/usr/bin/our-cc", printing("new"))
+    shutil.rmtree(machine.root / "opt/sdk/lib")
+    machine.install("/opt/sdk/lib/version", "new")
+    assert await asyncio.wait_for(spanning, 60) == ("new", False)
+    assert (await job.shell("our-cc; cat /opt/sdk/lib/version")).stdout == "new\nnew"
+    assert await client.look_up(script(waits_for_update)) is None
 
 
 @pytest.mark.warns("a client without any credential")

@@ -51,6 +51,11 @@ pub struct Stamp {
     pub tools: u32,
 }
 
+impl Stamp {
+    /// The stamp of a command whose tools have changed while it ran. Its result is never served.
+    pub const MIXED: Self = Self { toolset: u64::MAX, tools: 0 };
+}
+
 /// A worker's news. A node that only asks for the revision sends an empty report.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Report {

@@ -1,8 +1,8 @@
 //! The worker's part: collects the tools that its commands use, and begins a new toolset when one
 //! of them changes.
 //!
-//! A result gets a stamp only if its command has begun and ended in one toolset. So an update
-//! during a command costs that result its place in the cache, and never gives it a wrong stamp.
+//! A result names a toolset only if its command has begun and ended in that toolset. So an update
+//! during a command costs that result its hits, and never gives it a wrong stamp.
 
 use std::{collections::HashMap, fmt, io, sync::Arc};
 
@@ -150,7 +150,7 @@ impl ToolRecorder {
     fn end_toolset(&self, state: &mut State, why: &str) {
         tracing::info!(
             why,
-            "Recording the worker's tools anew; the results of running actions are not cached, and earlier results are served while a worker of the pool has their tools"
+            "Recording the worker's tools anew; the results of running actions are not served again, and earlier results are served while a worker of the pool has their tools"
         );
         state.begin_toolset();
         self.has_news.notify_one();
@@ -178,13 +178,13 @@ impl ToolRecorder {
 }
 
 impl ToolUse {
-    /// Call this after the command has ended. Returns `None` if its tools are not known.
-    pub async fn finish(&self) -> Option<Stamp> {
-        let state = self.record().await?;
-        Some(Stamp { toolset: state.toolset, tools: state.used.len() as u32 })
+    /// Call this after the command has ended.
+    pub async fn finish(&self) -> Stamp {
+        let Some(state) = self.record().await else { return Stamp::MIXED };
+        Stamp { toolset: state.toolset, tools: state.used.len() as u32 }
     }
 
-    /// Like [`Self::finish`], but returns the tools themselves.
+    /// Like [`Self::finish`], but returns the tools themselves, unless they have changed.
     pub async fn finish_with_tools(&self) -> Option<Vec<Tool>> {
         Some(self.record().await?.used.clone())
     }

@@ -74,7 +74,7 @@ async fn an_update_during_a_command_leaves_its_result_without_a_stamp() {
     {
         let command = worker.begin(&[opened]).await;
         worker.install(updated, "new");
-        assert_eq!(command.finish().await.is_some(), has_stamp, "{updated}");
+        assert_eq!(command.finish().await != crate::Stamp::MIXED, has_stamp, "{updated}");
     }
 }
 

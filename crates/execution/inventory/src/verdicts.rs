@@ -90,6 +90,9 @@ impl Verdicts {
 
     /// Judges a result of an action for `pool`, which was written at this Unix time.
     pub fn of_result(&self, stamp: Stamp, pool: &str, written_ms: u64) -> Verdict {
+        if stamp == Stamp::MIXED {
+            return Verdict::Changed("a tool".into());
+        }
         let toolset = self.toolsets.get(&stamp.toolset);
         if let Some(JudgedToolset { tools, by_pool }) = toolset
             // An action that names no pool may have been routed by another property.

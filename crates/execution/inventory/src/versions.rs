@@ -27,6 +27,9 @@ pub(crate) const PROGRAM_FOLDERS: [&str; 2] = ["/usr/bin", "/usr/local/bin"];
 /// Our own programs are no tools, because an upgrade must cost no cache hit.
 const OWN_PROGRAMS: [&str; 2] = ["bbb", "buildbuildbuild"];
 
+/// Whether a file is a program, and whether other users may read and run it.
+const RELEVANT_MODE: u32 = 0o105;
+
 /// With these errors, commands cannot read the file either. Another one, such as a lack of
 /// descriptors, says nothing about the file.
 const INVISIBLE: [ErrorKind; 3] =
@@ -85,10 +88,24 @@ impl Versions {
         if !is_tool {
             return Ok(Vec::new());
         }
-        match self.of_path(&self.root.join(name.trim_start_matches('/'))) {
+        let path = self.root.join(name.trim_start_matches('/'));
+        match self.of_path(&path) {
             Err(error) if INVISIBLE.contains(&error.kind()) => Ok(Vec::new()),
+            Ok(content) if self.is_in_opt_of_other_owner(&path) => {
+                Ok(version(Hasher::new().update(b"other owner").update(&content)))
+            }
             version => version,
         }
+    }
+
+    /// The sandbox hides such a path, unless a flag names it.
+    fn is_in_opt_of_other_owner(&self, path: &Path) -> bool {
+        let mut parent = self.root.join("opt");
+        let Ok(below_opt) = path.strip_prefix(&parent) else { return false };
+        below_opt.iter().take(2).any(|name| {
+            parent.push(name);
+            parent.symlink_metadata().is_ok_and(|metadata| metadata.uid() != 0)
+        })
     }
 
     fn of_path(&self, path: &Path) -> io::Result<Vec<u8>> {
@@ -113,8 +130,8 @@ impl Versions {
         {
             return Ok(version.clone());
         }
-        let kind = if metadata.mode() & 0o111 == 0 { b"file" } else { b"exec" };
-        let version = version(Hasher::new().update(kind).update_reader(File::open(path)?)?);
+        let mode = (metadata.mode() & RELEVANT_MODE).to_le_bytes();
+        let version = version(Hasher::new().update(&mode).update_reader(File::open(path)?)?);
         lock(&self.hashed).insert(path.to_owned(), (state, version.clone()));
         Ok(version)
     }

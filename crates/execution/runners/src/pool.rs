@@ -378,7 +378,9 @@ impl Wanted<'_> {
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let why = match self {
-            Self::Gone => "this job's runner has ended, is busy or has another image or platform",
+            Self::Gone => {
+                "this job's runner has ended, is busy or has other tools, or another image or platform"
+            }
             Self::Busy => "another call has this job's runner",
             Self::OtherRunner => "this job's previous call had another runner",
             Self::Damaged => "this job's runner has lost files or processes",

@@ -360,7 +360,7 @@ impl<S: Stager, R: CommandRunner> LocalExecutor<S, R> {
             caches.discard(&cache);
         }
         let mut finished = finished?;
-        finished.made_with = finished.prepared.made_with().await;
+        finished.made_with = Some(finished.prepared.made_with().await);
         Ok(finished)
     }
 }

@@ -85,7 +85,7 @@ pub struct FinishedCommand {
     pub(crate) warm: Option<PersistentExecution>,
     /// The read set, if the command has passed with an input layer.
     pub(crate) recording: Option<Arc<Recording>>,
-    /// The tools and the image that it ran with. `None` if they are not known.
+    /// The tools and the image that it ran with. A call has none.
     pub(crate) made_with: Option<MadeWith>,
     /// Set if the command did not get what it needs, such as memory or an image.
     /// It may have passed only for that reason, so its result is not cached.

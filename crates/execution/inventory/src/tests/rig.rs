@@ -182,7 +182,7 @@ impl Worker {
     }
 
     pub(super) async fn run(&self, programs: &[&str]) -> Option<Stamp> {
-        self.begin(programs).await.finish().await
+        Some(self.begin(programs).await.finish().await).filter(|stamp| *stamp != Stamp::MIXED)
     }
 
     fn path(&self, program: &str) -> PathBuf {

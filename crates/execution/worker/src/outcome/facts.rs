@@ -26,7 +26,6 @@ impl FinishedCommand {
             is_cacheable: has_succeeded
                 && !self.exit.out_of_memory
                 && !self.lacked_dependency
-                && self.made_with.is_some()
                 && !loaded.action.do_not_cache,
             had_network,
             was_denied_network: settings.network && !had_network && options.network.is_none(),

@@ -49,14 +49,14 @@ impl PreparedAction {
         Ok(())
     }
 
-    /// Call this after the command has ended. `None` if the tools have changed meanwhile.
-    pub(crate) async fn made_with(&self) -> Option<MadeWith> {
+    /// Call this after the command has ended.
+    pub(crate) async fn made_with(&self) -> MadeWith {
         let tag = self.image.as_ref().and_then(|image| image.tag.clone());
         let Some(tool_use) = &self.tool_use else {
-            return Some(MadeWith { tag, ..MadeWith::default() });
+            return MadeWith { tag, ..MadeWith::default() };
         };
-        let stamp = tool_use.finish().await?;
+        let stamp = tool_use.finish().await;
         let pool = self.task().submission.requirement.pools().next().unwrap_or_default().to_owned();
-        Some(MadeWith { toolset: stamp.toolset, tools: stamp.tools, pool, tag })
+        MadeWith { toolset: stamp.toolset, tools: stamp.tools, pool, tag }
     }
 }
