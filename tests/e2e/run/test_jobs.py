@@ -85,7 +85,7 @@ async def test_the_next_job_inherits_only_downloads_and_what_it_names(hasty_node
 async def test_a_lost_runner_fails_a_ci_job_and_costs_a_developer_one_line(checkout: Checkout, node: Node, is_ci: bool) -> None:
     checkout.environment |= {"BBB_JOB": "1"} if is_ci else {}
     first = await checkout.shell("echo generated >file")
-    assert LOST_RUNNER not in first.stderr and "(no current save fits this repository and the worker's tools)" in first.stderr
+    assert LOST_RUNNER not in first.stderr and "(no current save fits this repository)" in first.stderr
     await node.stop()
     await node.start()
     assert LOST_RUNNER in (await checkout.shell("git diff --exit-code", code=OWN_FAILURE if is_ci else 0)).stderr

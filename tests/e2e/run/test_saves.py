@@ -116,6 +116,9 @@ async def test_a_save_of_version_1_gives_a_job_only_what_it_inherits(checkout: C
     entry = json.loads(await post("restore", {"key": "old", "fallbacks": [], "paths": []}))
     description = json.loads((CHECKOUT / "tests/released/save-description-1.json").read_text())
     description |= dict.fromkeys(["saved_ms", "begun_ms"], int(time.time() * 1000))
+    # Such a save is from an image. This test has none, so the save needs a list of the host's tools.
+    current = json.loads(await post("restore", {"key": key, "fallbacks": [], "paths": []}))
+    description["tools"] = json.loads(current["description"])["tools"]
     await post("save", entry | {"key": key, "description": json.dumps(description)})
     found = await job(checkout).shell(f"cd; cat {' '.join(inherited + others)} 2>/dev/null || true", "--keep=build")
     assert found.stdout == "".join(inherited)
