@@ -11,7 +11,7 @@ use bbb_reapi::{
     Invalid, MAX_RESULT_BYTES, RequestMetadata, accept_result, parts,
     proto::reapi::{GetActionResultRequest, UpdateActionResultRequest},
 };
-use bbb_store::Provenance;
+use bbb_store::{ActionResult, Provenance};
 use bbb_telemetry::Client;
 use bytes::Bytes;
 use prost::Message as _;
@@ -27,6 +27,10 @@ use crate::{
 
 /// The full name of the service, as in the paths of its methods.
 pub const NAME: &str = "build.bazel.remote.execution.v2.ActionCache";
+
+/// gRPC's default limit for a response. A client with that limit would take a longer echo of its
+/// result for a failed upload, and repeat the upload.
+const MAX_ECHOED_BYTES: usize = 4 << 20;
 
 /// The routes of the service. Without `client_results` clients may read results but not write any.
 pub fn routes(context: ServiceContext, client_results: bool) -> Router {
@@ -142,7 +146,11 @@ async fn store(
     let stores = stores.map_err(|error| error.into_status())?;
     let tracked = context.tracker.request(instance.clone(), action, metadata, client);
     let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
-    let response = context.reply(&result).await?;
+    let response = if result.encoded_len() <= MAX_ECHOED_BYTES {
+        context.reply(&result).await?
+    } else {
+        context.reply(&ActionResult { exit_code: result.exit_code, ..Default::default() }).await?
+    };
     let invocation = &tracked.metadata().invocation;
     context.gate.attach_provenance(
         caller,

@@ -73,6 +73,23 @@ async fn stores_results_and_inlines_outputs() {
 }
 
 #[tokio::test]
+async fn a_client_with_the_default_message_limit_uploads_a_result_of_up_to_15_mib() {
+    let server = Server::start().await;
+    let mut client = ActionCacheClient::new(server.channel.clone());
+    let blob = server.memory().add("small");
+    let folder = vec!["d".repeat(200); 5].join("/");
+    let with_files = |count| ActionResult {
+        output_files: (0..count).map(|n| file(&format!("{folder}/{n:05}"), blob)).collect(),
+        ..Default::default()
+    };
+    let action = Digest::of(FUNCTION, b"action");
+    assert!(update(&mut client, action, with_files(16_000)).await.is_err());
+    update(&mut client, action, with_files(14_000)).await.unwrap();
+    let mut client = client.max_decoding_message_size(usize::MAX);
+    assert_eq!(get(&mut client, action).await.unwrap().output_files.len(), 14_000);
+}
+
+#[tokio::test]
 async fn a_result_is_served_only_with_all_its_blobs() {
     let server = Server::start().await;
     let mut client = ActionCacheClient::new(server.channel.clone());
