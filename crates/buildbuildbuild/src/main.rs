@@ -10,11 +10,12 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_client::{ServerArgs, WorkerServer, print, record_usage_error};
+use bbb_deploy::{deploy, init};
+use bbb_flags::{
+    CommandLine, Environment, FlagError, Flags, LogFormat, Machine, Settings, Subcommand,
+};
 use buildbuildbuild::{
-    commands::{bench, bucket, deploy, doctor, init, replay},
-    flags::{
-        self, CommandLine, Environment, FlagError, Flags, LogFormat, Machine, Settings, Subcommand,
-    },
+    commands::{bench, bucket, doctor, replay},
     node,
     process::{self, log_filter, log_writer::LossyWriter},
 };
@@ -59,7 +60,7 @@ fn run() -> anyhow::Result<()> {
     let environment: Environment = variables
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
-    let parsed = flags::parse_in(std::env::args_os(), &environment);
+    let parsed = bbb_flags::parse_in(std::env::args_os(), &environment);
     match parsed.inspect_err(|_| record_usage_error(USAGE_EXIT_CODE.into()))? {
         CommandLine::Print(text) => print(&text),
         CommandLine::Subcommand(subcommand) => run_subcommand(*subcommand, &Flags::default())?,
@@ -81,7 +82,7 @@ fn run_node(flags: &Flags) -> anyhow::Result<()> {
     let machine = machine()?;
     let settings = Settings::resolve(flags, &machine)?;
     if flags.prints_config()? {
-        print(&flags::describe(flags, &settings, &machine));
+        print(&bbb_flags::describe(flags, &settings, &machine));
         return Ok(());
     }
     start_log(&settings)?;
@@ -95,7 +96,7 @@ fn run_worker(flags: &Flags, server: ServerArgs) -> anyhow::Result<()> {
     let server =
         WorkerServer::new(server).map_err(|error| FlagError::Other(format!("{error:#}")))?;
     if flags.prints_config()? {
-        print(&flags::describe(flags, &settings, &machine));
+        print(&bbb_flags::describe(flags, &settings, &machine));
         return Ok(());
     }
     start_log(&settings)?;
@@ -120,7 +121,7 @@ fn run_subcommand(subcommand: Subcommand, flags: &Flags) -> anyhow::Result<()> {
             let text = bbb_sockaddr::evaluate(&template, &machine()?.interfaces);
             print(&(text.map_err(|error| FlagError::Other(format!("sockaddr: {error}")))? + "\n"));
         }
-        Subcommand::Completions(args) => print(&args.script(flags::whole_command())),
+        Subcommand::Completions(args) => print(&args.script(bbb_flags::whole_command())),
         Subcommand::Client(command) => block_on(command.run(Some(replay::in_image)))?,
         Subcommand::Bench(args) => block_on(bench::run(*args))?,
     }

@@ -15,15 +15,17 @@ mod estimates;
 mod external;
 mod fingerprint_key;
 mod fitness;
+pub(crate) mod folders;
 pub(crate) mod insight;
 pub(crate) mod listener;
 mod live_logs;
 mod load;
 pub(crate) mod membership;
 mod memory;
+pub(crate) mod pool_loads;
 mod runner_proxy;
 mod sampling;
-pub(crate) mod scheduler_handle;
+mod sandbox_findings;
 pub(crate) mod services;
 mod shutdown;
 mod spares;
@@ -35,12 +37,16 @@ mod worker;
 
 use std::{
     io,
+    net::SocketAddr,
     sync::{Arc, OnceLock},
 };
 
 use anyhow::Context as _;
 use bbb_bucket::Bucket;
+use bbb_flags::Settings;
+use bbb_health::{NodeHealth, PeerSources};
 use bbb_lifecycle::Signals;
+use bbb_node_rpc::work::SchedulerHandle;
 
 pub(crate) use self::external::check_external;
 pub use self::external::run_external;
@@ -52,16 +58,11 @@ use self::{
     membership::Membership,
     memory::MemorySplit,
     runner_proxy::RunnerProxy,
-    scheduler_handle::SchedulerHandle,
     shutdown::{RunningCalls, Shutdown},
-    summary::{BoundAddresses, Summary, summary},
+    summary::{BoundAddresses, Summary, WorkerCapabilities, summary},
     task_groups::TaskGroups,
 };
-use crate::{
-    flags::Settings,
-    health::{self, NodeHealth, PeerSources},
-    process::{self, log_writer::LossyWriter, open_files, systemd},
-};
+use crate::process::{self, log_writer::LossyWriter, open_files, systemd};
 
 /// Runs a node until a signal ends it.
 ///
@@ -90,23 +91,23 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     bucket_folder::remember(&settings);
     let components = Components::start(&settings, &stores, groups)?;
     let (proxy, runner_connections) = RunnerProxy::local(&groups.cleaning)?;
-    let (capabilities, on_worker) = match settings.worker_slots {
-        0 => None,
-        _ => Some(worker::start(&settings, &stores, &components, proxy, groups).await?),
+    let mut worker = None;
+    if settings.worker_slots > 0 {
+        worker = Some(worker::start(&settings, &stores, &components, proxy, groups).await?);
     }
-    .unzip();
+    let (capabilities, on_worker) = worker.unzip();
     let calls = RunningCalls { on_worker, ..RunningCalls::default() };
     // Raise the limit only after the sandbox has started, so that actions keep the usual one.
     open_files::raise_limit();
     let health = start_health(&settings, &stores, &components, groups)?;
     if let Some(capabilities) = &capabilities {
-        health.watch_sandbox(capabilities, &groups.services);
+        capabilities.report_to(&health, &groups.services);
     }
     health.watch_expiry(client_tls.clone(), &groups.services);
     let fitness = fitness::start(&stores, &components.scheduler, &health, &groups.services);
     let dependencies = components.dependencies(&settings, &stores, &health, fitness.as_ref());
     let gate = dependencies.gate();
-    let NodeStores { bucket, membership, disk, tiers, .. } = &stores;
+    let NodeStores { membership, disk, tiers, .. } = &stores;
     let scheduler = &components.scheduler;
     let load = membership.as_ref().map(Membership::load).unwrap_or_default();
     let web_ui_router = web_ui::start(
@@ -137,16 +138,7 @@ async fn start_and_serve(settings: Settings, groups: &TaskGroups) -> anyhow::Res
     };
     let admission = Arc::clone(&shutdown.port.admission);
     health.watch_limits(admission, stores.memory.max_scheduled(), &groups.services);
-    let gossip = membership.as_ref().map(Membership::bound);
-    print_summary(&summary(
-        &settings,
-        BoundAddresses { port: bound, gossip },
-        capabilities.as_ref(),
-    ));
-    // Start discovery only now that the node can serve peers.
-    if let (Some(membership), Some(flags), Some(bucket)) = (membership, &settings.cluster, bucket) {
-        membership.start_discovery(flags, bucket, &groups.discovery)?;
-    }
+    announce(&settings, &stores, bound, capabilities.as_ref(), groups)?;
     process::spawn_memory_release(&groups.services);
     systemd::notify_ready(Some(scheduler.clone()), &groups.services);
     let outcome = shutdown.run(signals).await;
@@ -169,6 +161,25 @@ async fn open_bucket_until_signal(
         never = systemd::extend_start() => match never {},
         signal = signals.next() => anyhow::bail!("received {signal} while probing the bucket"),
     }
+}
+
+/// Prints the summary, and begins to look for other nodes. Call it once the node can serve peers.
+fn announce(
+    settings: &Settings,
+    stores: &NodeStores,
+    port: SocketAddr,
+    capabilities: Option<&WorkerCapabilities>,
+    groups: &TaskGroups,
+) -> anyhow::Result<()> {
+    let gossip = stores.membership.as_ref().map(Membership::bound);
+    print_summary(&summary(settings, BoundAddresses { port, gossip }, capabilities));
+    if let Some(membership) = &stores.membership
+        && let Some(flags) = &settings.cluster
+        && let Some(bucket) = &stores.bucket
+    {
+        membership.start_discovery(flags, bucket, &groups.discovery)?;
+    }
+    Ok(())
 }
 
 /// Divides `--memory` among the node's components.
@@ -197,7 +208,7 @@ fn start_health(
                 has_join_list: !flags.join.is_empty(),
             }
         });
-    let sources = health::HealthSources {
+    let sources = bbb_health::HealthSources {
         disk: Arc::clone(&stores.disk),
         bucket: stores.bucket.clone(),
         peers,

@@ -17,8 +17,9 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, routing::get};
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
-use bbb_membership::{ClusterView, MembershipHandle};
-use bbb_node_rpc::PeerStats;
+use bbb_health::NodeHealth;
+use bbb_membership::ClusterView;
+use bbb_node_rpc::work::SchedulerHandle;
 use bbb_port::CallMetrics;
 use bbb_rechecks::Rechecks;
 use bbb_scheduler::{Snapshot, WorkerOffer};
@@ -30,10 +31,7 @@ use bbb_web::BucketUsage;
 use tokio::time::timeout;
 
 pub(crate) use self::metrics::{WorkerMetrics, WorkerSources};
-use crate::{
-    health::NodeHealth,
-    node::{build_events::BuildEvents, insight::Insight, scheduler_handle::SchedulerHandle},
-};
+use crate::node::{build_events::BuildEvents, insight::Insight, membership::ClusterInfo};
 
 /// The parts of a node that these routes read.
 pub(crate) struct NodeState {
@@ -54,16 +52,6 @@ pub(crate) struct NodeState {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) insight: Insight,
     pub(crate) events: BuildEvents,
-}
-
-/// The cluster's state, as these routes show it.
-#[derive(Clone)]
-pub(crate) struct ClusterInfo {
-    /// The cluster's name.
-    pub(crate) name: String,
-    pub(crate) members: MembershipHandle,
-    /// Counters of peer traffic.
-    pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,
 }
 
 impl NodeState {

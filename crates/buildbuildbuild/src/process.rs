@@ -7,15 +7,14 @@ pub mod log_writer;
 pub(crate) mod open_files;
 pub(crate) mod systemd;
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bbb_bucket::CloudVariable;
+use bbb_flags::{Flags, Origin, RawSetting, without_secret};
 use bbb_lifecycle::TaskGroup;
 use bbb_sync::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::sleep;
-
-use crate::flags::{Flags, Origin, RawSetting, without_secret};
 
 const RELEASE_MEMORY_EVERY: Duration = Duration::from_secs(30);
 
@@ -47,11 +46,6 @@ pub fn conceal_secrets(flags: &Flags) {
 /// The CPU time used so far, without child processes.
 pub(crate) fn cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
-}
-
-/// The time in Unix milliseconds.
-pub(crate) fn unix_ms() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 /// The resident memory; zero without `/proc`.

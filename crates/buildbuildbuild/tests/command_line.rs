@@ -9,7 +9,7 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use buildbuildbuild::flags::whole_command;
+use bbb_flags::whole_command;
 
 fn run(line: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_buildbuildbuild")).args(line).output().unwrap()

@@ -11,7 +11,7 @@ use std::{
 use serde_json::Value;
 
 /// The folders of `crates`, each of which may use those before it.
-const GROUPS: [&str; 9] = [
+const GROUPS: [&str; 10] = [
     "base",
     "storage",
     "execution",
@@ -20,12 +20,12 @@ const GROUPS: [&str; 9] = [
     "api",
     "clients",
     "tools",
+    "operations",
     "buildbuildbuild",
 ];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 74] = [
-    ("bbb-crypto", 0),
+const LAYERS: [(&str, u8); 76] = [
     ("bbb-dyn-async", 0),
     ("bbb-digest", 1),
     ("bbb-lifecycle", 1),
@@ -96,9 +96,12 @@ const LAYERS: [(&str, u8); 74] = [
     ("bbb-distrust", 11),
     ("bbb-fuzz", 11),
     ("bbb-sim", 12),
-    ("buildbuildbuild", 12),
+    ("bbb-flags", 12),
     ("bbb-portable", 12),
-    ("bbb-features", 13),
+    ("bbb-deploy", 13),
+    ("bbb-health", 13),
+    ("buildbuildbuild", 14),
+    ("bbb-features", 15),
 ];
 
 /// Each row: a crate, the crates that it must not depend on, and the reason.

@@ -39,7 +39,7 @@ def alerts():
 def states():
     code = (ROOT / "crates/api/port/src/health.rs").read_text()
     section = RUNBOOK.read_text().split("\n## Health states\n")[1].split("\n## ")[0]
-    kinds = (ROOT / "crates/buildbuildbuild/src/health/kinds.rs").read_text()
+    kinds = (ROOT / "crates/operations/health/src/kinds.rs").read_text()
     names = re.findall(r'Self::\w+ => "(.+)",', code) + re.findall(r'Degraded\("(.+)"\)', kinds)
     yield from compare("health state", names, quoted_rows(section))
 

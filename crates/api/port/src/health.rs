@@ -105,14 +105,13 @@ impl Health {
         *self.state.borrow()
     }
 
-    /// Returns the current state to an operator or a health check, and records the time of the
-    /// query.
-    pub fn query(&self) -> HealthState {
+    /// Records that an operator or a health check wants to know the state.
+    pub fn record_query(&self) {
         *lock(&self.last_queried) = Some(Instant::now());
-        self.state()
     }
 
-    /// When [`Health::query`] was last called. Checks that cost money can pause while nobody asks.
+    /// The time of the last [`Health::record_query`]. Checks that cost money pause while nobody
+    /// asks.
     pub fn last_queried(&self) -> Option<Instant> {
         *lock(&self.last_queried)
     }
@@ -148,7 +147,8 @@ impl Health {
 
     /// The response to `GET /healthz`. With the query `strict`, every state but `ok` is an error.
     pub fn page(&self, uri: &Uri, is_port_closing: bool) -> (StatusCode, String) {
-        let state = if is_port_closing { HealthState::Stopping } else { self.query() };
+        self.record_query();
+        let state = if is_port_closing { HealthState::Stopping } else { self.state() };
         let is_strict = uri.query().is_some_and(|query| query.starts_with("strict"));
         let is_good = if is_strict { state == HealthState::Ok } else { state.is_ready() };
         let code = if is_good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

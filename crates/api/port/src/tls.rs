@@ -133,7 +133,7 @@ impl ClientTls {
     /// Says when the certificate in use expires, if that is soon or past.
     pub fn expiry_warning(&self, now: SystemTime) -> Option<String> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-        match self.files.certified(&current.texts, now, &bbb_crypto::provider()) {
+        match self.files.certified(&current.texts, now, &bbb_outbound::crypto::provider()) {
             Ok(certified) => {
                 let left = in_largest_unit(certificate::expiring_in(certified.cert.first()?, now)?);
                 Some(format!("{}: its certificate expires in {left}", self.files.cert_file()))
@@ -227,7 +227,7 @@ impl TlsFiles {
     }
 
     fn config(&self, texts: &PemTexts, now: SystemTime) -> Result<ServerConfig, TlsError> {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let certified = self.certified(texts, now, &provider)?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
         let builder = builder

@@ -6,6 +6,7 @@ mod sparse_files;
 mod tar_archives;
 mod zip_archives;
 
+use std::assert_matches;
 use std::io::{self, Cursor, Read, Seek};
 
 use super::*;
@@ -103,13 +104,13 @@ fn rejects_unknown_formats() {
         &[b'a'; 10_000],
     ] {
         let error = unpacked(bytes).unwrap_err();
-        assert!(matches!(error, UnpackError::Format(_)), "{bytes:?}: {error:?}");
+        assert_matches!(error, UnpackError::Format(_), "{bytes:?}: {error:?}");
     }
     let text = make::gzip(b"only a text, and packed");
     let error = unpacked(&text).unwrap_err();
-    assert!(matches!(error, UnpackError::Damaged(_)), "{error:?}");
+    assert_matches!(error, UnpackError::Damaged(_));
     let page = make::gzip(&[b'a'; 10_000]);
-    assert!(matches!(unpacked(&page).unwrap_err(), UnpackError::Format(_)));
+    assert_matches!(unpacked(&page).unwrap_err(), UnpackError::Format(_));
 }
 
 #[test]
@@ -146,9 +147,9 @@ fn reader_and_sink_errors_are_not_reported_as_damage() {
         }
     }
     let error = unpack(Broken, &LIMITS, &mut Recorder::default()).unwrap_err();
-    assert!(matches!(error, UnpackError::Unreadable(_)), "{error:?}");
+    assert_matches!(error, UnpackError::Unreadable(_));
     let error = unpack_tar(Broken, &LIMITS, &mut Recorder::default()).unwrap_err();
-    assert!(matches!(error, UnpackError::Unreadable(_)), "{error:?}");
+    assert_matches!(error, UnpackError::Unreadable(_));
 
     struct Full;
     impl Sink for Full {
@@ -167,6 +168,6 @@ fn reader_and_sink_errors_are_not_reported_as_damage() {
     }
     for archive in [make::tar(&[make::file("a", b"x")]), make::zip(&[make::stored("a", b"x")])] {
         let error = unpack(Cursor::new(archive), &LIMITS, &mut Full).unwrap_err();
-        assert!(matches!(error, UnpackError::Sink(_)), "{error:?}");
+        assert_matches!(error, UnpackError::Sink(_));
     }
 }

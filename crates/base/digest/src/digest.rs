@@ -240,6 +240,8 @@ impl fmt::Debug for Digest {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -269,10 +271,10 @@ mod tests {
         assert_eq!(parse(hex.as_str(), -1), Err(DigestError::Size(-1)));
         assert_eq!(parse(hex.as_str(), i64::MAX), Err(DigestError::Size(i64::MAX)));
         assert_eq!(parse(&hex.as_str().to_uppercase(), 0), Err(DigestError::NotHexadecimal));
-        assert!(matches!(
+        assert_matches!(
             parse(&hex.as_str()[1..], 0),
             Err(DigestError::HashLength { found: 63, .. })
-        ));
+        );
         assert_eq!(
             parse(&format!("0x{}", &hex.as_str()[2..]), 0),
             Err(DigestError::NotHexadecimal)

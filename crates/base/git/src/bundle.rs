@@ -53,7 +53,8 @@ impl<'a> Member<'a> {
 
     /// The members of `bundle`, each with the place of its content. `None` if it is malformed.
     pub fn all_in(bundle: &'a [u8]) -> Option<Vec<(Self, Range<usize>)>> {
-        let (mut members, mut start) = (Vec::new(), 0);
+        let mut members = Vec::new();
+        let mut start = 0;
         while start < bundle.len() {
             let end = start + bundle[start..].iter().position(|byte| *byte == 0)?;
             let member = Self::parse_line(str::from_utf8(&bundle[start..end]).ok()?)?;

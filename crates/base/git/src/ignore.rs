@@ -35,8 +35,10 @@ impl IgnoreRules {
     /// nothing of it. The caller has already asked for the folders around it.
     pub fn ignores(&self, path: &[u8], is_folder: bool) -> Option<bool> {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
-        let mut patterns = self.0.iter().rev().filter(|it| is_folder || !it.is_for_folders);
-        let last = patterns.find(|it| it.matches(if it.is_anchored { path } else { name }))?;
+        let mut patterns =
+            self.0.iter().rev().filter(|pattern| is_folder || !pattern.is_for_folders);
+        let last = patterns
+            .find(|pattern| pattern.matches(if pattern.is_anchored { path } else { name }))?;
         Some(!last.is_negated)
     }
 }
@@ -73,7 +75,9 @@ impl Pattern {
             let has = |length: usize| lengths.binary_search(&length).is_ok();
             match token {
                 Token::Byte(wanted) => take_one(&mut lengths, &|byte| byte == wanted),
-                Token::OneOf(all) => take_one(&mut lengths, &|it| *it != b'/' && all.contains(it)),
+                Token::OneOf(all) => {
+                    take_one(&mut lengths, &|byte| *byte != b'/' && all.contains(byte));
+                }
                 Token::PartOfName => {
                     let mut is_reached = false;
                     let reaches = |length: &usize| {
@@ -83,7 +87,8 @@ impl Pattern {
                     lengths = longer.filter(reaches).collect();
                 }
                 Token::Folders => {
-                    lengths = longer.filter(|it| has(*it) || text[it - 1] == b'/').collect();
+                    lengths =
+                        longer.filter(|length| has(*length) || text[length - 1] == b'/').collect();
                 }
                 Token::Rest => lengths = longer.collect(),
             }
@@ -123,14 +128,17 @@ fn tokens(mut rest: &[u8]) -> Option<Vec<Token>> {
 fn bracket_expression(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let is_negated = matches!(rest.first(), Some(b'!' | b'^'));
     *rest = &rest[usize::from(is_negated)..];
-    let (mut listed, mut range_start) = (Vec::new(), None);
+    let mut listed = Vec::new();
+    let mut range_start = None;
     let literal = |rest: &mut &[u8]| match *rest.split_off_first()? {
         b'\\' => rest.split_off_first().copied(),
         byte => Some(byte),
     };
     while listed.is_empty() || !rest.starts_with(b"]") {
         let end = rest.iter().position(|byte| *byte == b']')?;
-        if let Some(name) = rest[..end].strip_prefix(b"[:").and_then(|it| it.strip_suffix(b":")) {
+        if let Some(name) =
+            rest[..end].strip_prefix(b"[:").and_then(|class| class.strip_suffix(b":"))
+        {
             listed.extend((0..=u8::MAX).filter(named_class(name)?));
             (*rest, range_start) = (&rest[end + 1..], None);
         } else if let Some(first) = range_start.filter(|_| rest.starts_with(b"-") && end > 1) {

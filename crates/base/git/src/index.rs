@@ -34,7 +34,7 @@ pub fn encode_index(format: ObjectFormat, mut entries: Vec<IndexEntry>) -> Vec<u
     entries.sort_by(|IndexEntry { entry: left, .. }, IndexEntry { entry: right, .. }| {
         (&left.path, left.flags.stage).cmp(&(&right.path, right.flags.stage))
     });
-    let is_extended = entries.iter().any(|it| extended_flags(it.entry.flags).is_some());
+    let is_extended = entries.iter().any(|indexed| extended_flags(indexed.entry.flags).is_some());
     let version: u32 = if is_extended { 3 } else { 2 };
     let mut index =
         [*b"DIRC", version.to_be_bytes(), (entries.len() as u32).to_be_bytes()].concat();

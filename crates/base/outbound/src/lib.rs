@@ -1,9 +1,10 @@
 //! HTTP proxy support for outbound connections: parses `HTTPS_PROXY`, `NO_PROXY` and related
-//! variables, and builds HTTP clients that obey them.
+//! variables, and builds HTTP clients that obey them. [`crypto`] also serves inbound connections.
 //!
 //! Code that opens its own sockets asks [`Proxies`]. Where `reqwest` chooses the proxy, [`NoProxy`]
 //! still decides which hosts are reached directly. The crate does not know what is requested.
 
+pub mod crypto;
 pub mod hostile;
 mod no_proxy;
 mod proxies;
@@ -24,7 +25,7 @@ pub fn http_client(
     url: &Url,
     configure: impl Fn(ClientBuilder) -> ClientBuilder,
 ) -> reqwest::Result<Client> {
-    bbb_crypto::install();
+    crypto::install();
     let is_direct =
         NoProxy::from_env().is_some_and(|it| it.contains(url.host_str().unwrap_or_default()));
     let builder = || {

@@ -1,5 +1,6 @@
 //! Tests of go-sockaddr templates: tables on a fake host, and properties of the whole language.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -396,17 +397,17 @@ fn errors_give_position_and_cause() {
 fn runaway_templates_hit_limits() {
     let deep = |open: &str, close: &str, count| open.repeat(count) + "1" + &close.repeat(count);
     let nested = format!("{{{{ {} }}}}", deep("(", ")", 2_000));
-    assert!(matches!(Template::parse(&nested), Err(ParseError::Syntax { .. })));
+    assert_matches!(Template::parse(&nested), Err(ParseError::Syntax { .. }));
     let nested = deep("{{if 1}}", "{{end}}", 500);
-    assert!(matches!(Template::parse(&nested), Err(ParseError::Syntax { .. })));
+    assert_matches!(Template::parse(&nested), Err(ParseError::Syntax { .. }));
     assert_eq!(render(&deep("{{if 1}}", "{{end}}", 50)), "1");
     assert_eq!(render(&format!("{{{{ {} }}}}", deep("(print ", ")", 49))), "1");
     let call = format!("{{{{template `t` {}}}}}", deep("(print ", ")", 10));
     let body = "{{if 1}}".repeat(30) + &call + &"{{end}}".repeat(30);
     let recursive = format!("{{{{define `t`}}}}{body}{{{{end}}}}{call}");
-    assert!(matches!(evaluate(&recursive, &host()), Err(Error::Eval(EvalError::TooMuch { .. }))));
+    assert_matches!(evaluate(&recursive, &host()), Err(Error::Eval(EvalError::TooMuch { .. })));
     let long = "x".repeat(MAX_TEMPLATE_BYTES + 1);
-    assert!(matches!(Template::parse(&long), Err(ParseError::TooLong { .. })));
+    assert_matches!(Template::parse(&long), Err(ParseError::TooLong { .. }));
     for endless in [
         "{{ define `t` }}{{ template `t` }}{{ end }}{{ template `t` }}",
         "{{ range 9999999999 }}{{ end }}",

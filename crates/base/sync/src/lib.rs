@@ -10,6 +10,7 @@
 //! | notice a device that hangs, and keep it from flapping | [`watch_for_hangs`], [`Probation`] |
 //! | keep slow work off the async threads | [`spawn_blocking`] |
 //! | read the time of day or get a random number, also in a simulation | [`wall_clock`], [`random`] |
+//! | store or send a time | [`unix_ms`] |
 //! | log a failure | [`Throttle`], [`with_causes`], [`OrBug`] |
 //!
 //! Nothing here spawns an async task or does I/O. Time is tokio's, so tests can pause it.
@@ -31,7 +32,7 @@ pub use blocking::spawn_blocking;
 pub use breaker::{Breaker, Permit};
 pub use budget::{Budget, Reservation};
 pub use confirm::{ReadsDiffer, read_confirmed};
-pub use machine::{SimulatedMachine, random, replace_machine, wall_clock};
+pub use machine::{SimulatedMachine, random, replace_machine, unix_ms, wall_clock};
 pub use mutex::lock;
 pub use report::{OrBug, with_causes};
 pub use single_flight::{SharedCall, SingleFlight};

@@ -29,6 +29,12 @@ pub fn wall_clock() -> SystemTime {
     simulated().map_or_else(SystemTime::now, |machine| machine.wall_clock())
 }
 
+/// The milliseconds from 1970 to `time`, saturating at both ends.
+pub fn unix_ms(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// A random number, for code that also runs in the simulation.
 pub fn random() -> u64 {
     simulated().map_or_else(rand::random, |machine| machine.random())

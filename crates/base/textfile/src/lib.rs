@@ -3,14 +3,18 @@
 //!
 //! Notepad writes a byte-order mark, and `>` in Windows PowerShell writes UTF-16. Neither is
 //! visible to the person who saved the file, so neither may change what the file means.
+//!
+//! [`replace`] writes such a file, or any other small one.
 
 mod assignments;
 mod bazelrc;
+mod replace;
 mod starlark;
 mod systemd;
 
 pub use assignments::{Assignment, assignments};
 pub use bazelrc::{BazelrcLine, bazelrc_lines};
+pub use replace::{Replacement, replace};
 pub use starlark::{Starlark, StarlarkCall};
 pub use systemd::{SystemdVariable, systemd_variables};
 

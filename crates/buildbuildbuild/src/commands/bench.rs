@@ -1,23 +1,13 @@
 //! The subcommand `bench`: the load generator of `bbb-bench`, with the TLS flags of the other
 //! subcommands.
 
-use bbb_client::TlsArgs;
-
-/// The arguments of the subcommand.
-#[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
-#[group(id = "bench")]
-pub struct Args {
-    #[command(flatten)]
-    load: bbb_bench::Args,
-    #[command(flatten)]
-    tls: TlsArgs,
-}
+use bbb_flags::BenchArgs;
 
 /// Runs the benchmark and prints the results.
 ///
 /// # Errors
 /// If the options are invalid, a server is unreachable or any call fails.
-pub async fn run(Args { load, tls }: Args) -> anyhow::Result<()> {
+pub async fn run(BenchArgs { load, tls }: BenchArgs) -> anyhow::Result<()> {
     tls.refuse_unless(load.uses_tls())?;
     let connector = load.uses_tls().then(|| tls.connector()).transpose()?;
     bbb_bench::run(load, connector).await

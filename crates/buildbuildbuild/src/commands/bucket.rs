@@ -9,10 +9,9 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use bbb_bucket::{CheckReport, Format, Maintenance, MaintenanceProgress};
+use bbb_flags::{BucketAction, BucketArgs, FlagError, Flags, Machine, Settings};
 use bbb_platform::decimal::format_bytes;
 use bbb_sync::lock;
-
-use crate::flags::{BucketAction, BucketArgs, FlagError, Flags, Machine, Settings};
 
 /// The width of the progress bar, in characters.
 const BAR_WIDTH: u64 = 30;

@@ -15,14 +15,12 @@ mod security;
 mod unit;
 
 use bbb_client::{WorkerServer, print};
+use bbb_flags::{DoctorArgs, Flags, Machine, Settings};
 use finding::{Findings, Level};
 use serde_json::json;
 use unit::Unit;
 
-use crate::{
-    flags::{DoctorArgs, Flags, Machine, Settings},
-    node::check_external,
-};
+use crate::node::check_external;
 
 /// Runs all checks that apply to `flags`, and prints the findings.
 ///

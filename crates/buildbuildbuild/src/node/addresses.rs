@@ -17,8 +17,6 @@ use bbb_sockaddr::Interfaces;
 use bbb_sync::{lock, with_causes};
 use tokio::sync::watch;
 
-use crate::operator::identities::HttpError;
-
 pub(crate) const PATH: &str = "/cluster/addresses";
 
 /// How long a list of the host's addresses is used. Every introduction needs it.
@@ -32,7 +30,7 @@ pub(crate) fn routes(view: Option<watch::Receiver<Arc<ClusterView>>>) -> Router 
         if let Some(view) = &view {
             all.extend(of_members(&view.borrow()).filter(|address| is_public(*address)));
         }
-        Ok::<_, HttpError>(Json(all))
+        Ok::<_, (StatusCode, String)>(Json(all))
     };
     Router::new().route("/cluster/addresses", get(list))
 }
@@ -41,7 +39,7 @@ pub(crate) fn routes(view: Option<watch::Receiver<Arc<ClusterView>>>) -> Router 
 pub(crate) fn of_members(view: &ClusterView) -> impl Iterator<Item = IpAddr> {
     let others = view.unreachable().iter().chain(view.refused()).map(|(id, _)| id);
     let ids = view.members().iter().map(|member| &member.id).chain(others);
-    let reported = view.members().iter().flat_map(|it| &it.properties.public_addresses);
+    let reported = view.members().iter().flat_map(|member| &member.properties.public_addresses);
     ids.flat_map(|id| [id.port.ip(), id.gossip.ip()]).chain(reported.copied())
 }
 
@@ -53,7 +51,7 @@ pub(crate) fn of_host() -> Result<Vec<IpAddr>, String> {
         return Ok(addresses.clone());
     }
     let interfaces = Interfaces::of_host().map_err(|error| with_causes(&error))?;
-    let all = interfaces.addresses().iter().map(|it| it.address.ip());
+    let all = interfaces.addresses().iter().map(|interface| interface.address.ip());
     let public = Vec::from_iter(all.filter(|address| is_public(*address)));
     *latest = Some((Instant::now(), public.clone()));
     Ok(public)

@@ -12,6 +12,7 @@ use std::{
 use bbb_assets::{AssetKind, FetchPolicy, IsOwn, OriginClient};
 use bbb_digest::Digest;
 use bbb_dyn_async::dyn_async;
+use bbb_flags::FetchFlags;
 use bbb_grpc::asset;
 use bbb_membership::ClusterView;
 use bbb_node_rpc::assets::{Asset, SharedAssets};
@@ -19,7 +20,7 @@ use bbb_reapi::proto::asset::{FetchBlobRequest, FetchBlobResponse};
 use rustix::io::Errno;
 use tokio::sync::watch;
 
-use crate::{flags::FetchFlags, node::addresses::of_members};
+use crate::node::addresses::of_members;
 
 /// Creates the client for downloads of assets and images.
 pub(crate) fn origins(

@@ -14,8 +14,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use bbb_bucket::{BucketLocation, bucket_names};
-
-use crate::flags::Settings;
+use bbb_flags::Settings;
 
 const FILE: &str = "bucket_folder";
 

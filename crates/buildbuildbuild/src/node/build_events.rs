@@ -4,14 +4,12 @@
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use bbb_bucket::Bucket;
 use bbb_build_events::{
     BuildMaintenance, Builds, Ingest, MaintenanceHost, Redaction, Retention, Spool,
 };
 use bbb_digest::{Digest, InstanceName};
-use bbb_distrust::StoredSetting;
 use bbb_dyn_async::dyn_async;
-use bbb_lifecycle::TaskGroup;
+use bbb_flags::Settings;
 use bbb_membership::ClusterView;
 use bbb_row_archive::RowWriter;
 use bbb_rows::AnyRow;
@@ -19,10 +17,7 @@ use bbb_store::Instances;
 use object_store::{local::LocalFileSystem, prefix::PrefixStore};
 use tokio::{sync::watch, time::sleep};
 
-use crate::{
-    flags::Settings,
-    node::{data::NodeStores, fingerprint_key, task_groups::TaskGroups},
-};
+use crate::node::{data::NodeStores, task_groups::TaskGroups};
 
 /// The folder in `--cache_dir` in which events wait while the bucket is slow or down. It counts
 /// against `--cache_size` with the rest of `insight`.
@@ -75,21 +70,6 @@ impl BuildEvents {
             redaction: Arc::clone(redaction),
         })
     }
-}
-
-/// The redaction rules that the flags add to the built-in ones, and the key of fingerprints.
-pub(super) async fn redaction(
-    settings: &Settings,
-    bucket: Option<&Arc<Bucket>>,
-    tasks: &TaskGroup,
-) -> Arc<Redaction> {
-    let setting = StoredSetting::new(fingerprint_key::SETTING, bucket, &settings.cache_dir);
-    Arc::new(Redaction {
-        patterns: settings.events.redact.clone(),
-        keep_env: settings.events.keep_env.clone(),
-        secrets: settings.access.headers().map(|header| header.value.clone()).collect(),
-        fingerprint_key: fingerprint_key::start(setting, tasks).await,
-    })
 }
 
 fn spool(settings: &Settings) -> anyhow::Result<Spool> {

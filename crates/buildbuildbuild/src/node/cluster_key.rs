@@ -5,14 +5,11 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context as _;
 use axum::body::Bytes;
 use bbb_bucket::{Bucket, stored_cluster_key};
+use bbb_deploy::init::new_secret;
+use bbb_flags::{BucketFlags, ClusterFlags, test_timers};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{KeyRing, SecretKey};
 use tokio::time::sleep;
-
-use crate::{
-    commands::init::new_secret,
-    flags::{BucketFlags, ClusterFlags, test_timers},
-};
 
 /// How often a node checks that the bucket still has the key.
 const CHECK_EVERY: Duration = Duration::from_secs(30);

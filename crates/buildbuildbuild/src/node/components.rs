@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use bbb_assets::Assets;
+use bbb_flags::{Settings, test_timers};
 use bbb_grpc::execution::Reruns;
+use bbb_health::NodeHealth;
 use bbb_inventory::{Keeper, Leader};
 use bbb_lifecycle::TaskGroup;
 use bbb_misses::{Explainer, Sources};
-use bbb_node_rpc::Fitness;
+use bbb_node_rpc::{Fitness, work::SchedulerHandle};
 use bbb_platform::{CONTAINERS, implied_offers, names::DEVICE};
 use bbb_rechecks::Rechecks;
 use bbb_registry::Registries;
@@ -22,19 +24,17 @@ use bbb_worker::{MAX_SLOTS_PER_CORE, NodeCoordinator, default_prefetch};
 
 use super::{
     coordinator::coordinator,
-    data::{NodeStores, instances, inventory_folder},
+    data::{NodeStores, instances},
+    folders::{inventory_folder, object_folder},
 };
 use crate::{
-    flags::{Settings, test_timers},
-    health::NodeHealth,
     node::{
         assets::origins,
         build_events::BuildEvents,
-        estimates, insight,
+        estimates,
         live_logs::NodeLogs,
         membership::Membership,
         sampling::Sampler,
-        scheduler_handle::SchedulerHandle,
         services::{self, ServiceDependencies},
         spares,
         task_groups::TaskGroups,
@@ -92,7 +92,7 @@ impl Components {
         let explainer = explainer(settings, stores, &instances, &build_events, &tracker, groups);
         let (assets, images) = start_downloads(settings, stores, &instances, groups)?;
         stores.distrust.tags.resolve_with(&images.shared);
-        let store = insight::object_folder(bucket, disk, spares::FOLDER)
+        let store = object_folder(bucket, disk, spares::FOLDER)
             .context("cannot use the folder for the list of saves (--cache_dir)")?;
         let reruns = reruns(settings, stores, &scheduler, &instances);
         Ok(Self {
@@ -276,7 +276,7 @@ fn start_scheduling(
         slot_wait: settings.slot_wait,
         ..Limits::default()
     };
-    let store = insight::object_folder(stores.bucket.as_ref(), &stores.disk, estimates::FOLDER)
+    let store = object_folder(stores.bucket.as_ref(), &stores.disk, estimates::FOLDER)
         .context("cannot use the folder for estimates (--cache_dir)")?;
     let start = estimates::scheduler_factory(limits, store);
     let keeper = Keeper::new(inventory_folder(stores.bucket.as_ref(), &stores.disk)?);

@@ -12,8 +12,9 @@ use bbb_digest::InstanceName;
 use bbb_disk::{Disk, DiskSettings, Synced};
 use bbb_distrust::{
     CacheExecRoot, CutoffStore, Distrust, EXEC_ROOT_SETTING, ExecRootChoice, ShortcutBans,
-    WorkerSetup,
+    StoredSetting, WorkerSetup,
 };
+use bbb_flags::{BucketFlags, Settings, remember_default_cache_size};
 use bbb_grpc::execution::ReuseMode;
 use bbb_inventory::Follower;
 use bbb_lifecycle::TaskGroup;
@@ -24,18 +25,14 @@ use bbb_store::{
 use bbb_tiers::{Tiers, TiersSettings, Upstream, WriteBackQueue, WriteBackSettings};
 use bbb_tracker::Tracker;
 
-use crate::{
-    flags::{BucketFlags, Settings, remember_default_cache_size},
-    node::{
-        insight::Insight, membership::Membership, memory::MemorySplit, task_groups::TaskGroups,
-    },
+use crate::node::{
+    fingerprint_key,
+    folders::{ACCESS_FOLDER, inventory_folder, shared_folder},
+    insight::Insight,
+    membership::Membership,
+    memory::MemorySplit,
+    task_groups::TaskGroups,
 };
-
-/// The folders whose objects every node must obey, even one that has lost the bucket.
-pub(super) const SHARED_FOLDERS: [&str; 2] =
-    [crate::operator::identities::FOLDER, ShortcutBans::FOLDER];
-
-type FolderStore = Arc<dyn object_store::ObjectStore>;
 
 /// The open stores of a node.
 pub(super) struct NodeStores {
@@ -79,8 +76,7 @@ impl NodeStores {
             memory.insight_bytes,
             &groups.insight,
         )?;
-        let redaction =
-            super::build_events::redaction(settings, bucket.as_ref(), &groups.bucket).await;
+        let redaction = redaction(settings, bucket.as_ref(), &groups.bucket).await;
         let tiers = match &bucket {
             Some(bucket) => {
                 bucket.cache_index_in(disk.records(&InstanceName::default()));
@@ -100,27 +96,20 @@ impl NodeStores {
             &groups.bucket,
         )
         .await?;
-        let cutoff_store = CutoffStore::new(bucket.as_ref(), &settings.cache_dir);
-        let (bans, copies) = shared_folder(bucket.as_ref(), &disk, ShortcutBans::FOLDER)
-            .context("cannot use the folder for cold tools (--cache_dir)")?;
-        let shortcut_bans = ShortcutBans::start(bans, copies, &groups.bucket);
         let folders = [
-            crate::operator::identities::FOLDER,
+            ACCESS_FOLDER,
             crate::node::estimates::FOLDER,
             crate::node::spares::FOLDER,
             bbb_inventory::FOLDER,
             ShortcutBans::FOLDER,
         ];
         bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);
-        let inventory = Follower::open(inventory_folder(bucket.as_ref(), &disk)?).await;
-        let inventory = inventory.context("cannot read the inventory of the workers' tools")?;
-        let distrust = Distrust::start(
-            settings.distrust_results_before,
-            settings.actions.reuse == Some(ReuseMode::On),
-            cutoff_store,
-            identities.writers(),
-            shortcut_bans,
-            WorkerSetup { exec_root, inventory },
+        let distrust = start_distrust(
+            settings,
+            bucket.as_ref(),
+            &disk,
+            &identities,
+            exec_root,
             &groups.bucket,
         )
         .await?;
@@ -139,27 +128,31 @@ impl NodeStores {
     }
 }
 
-/// The store of one of the [`SHARED_FOLDERS`]. If that is in the bucket, the second store is for
-/// copies on the disk.
-pub(crate) fn shared_folder(
+/// Reads the records that decide which stored results are served.
+async fn start_distrust(
+    settings: &Settings,
     bucket: Option<&Arc<Bucket>>,
     disk: &Disk,
-    root: &'static str,
-) -> anyhow::Result<(FolderStore, Option<FolderStore>)> {
-    debug_assert!(SHARED_FOLDERS.contains(&root));
-    let on_disk = crate::node::insight::object_folder(None, disk, root)?;
-    Ok(match bucket {
-        Some(bucket) => (bucket.shared_folder(root), Some(on_disk)),
-        None => (on_disk, None),
-    })
-}
-
-pub(super) fn inventory_folder(
-    bucket: Option<&Arc<Bucket>>,
-    disk: &Disk,
-) -> anyhow::Result<FolderStore> {
-    crate::node::insight::object_folder(bucket, disk, bbb_inventory::FOLDER)
-        .context("cannot use the folder for the inventory of tools (--cache_dir)")
+    identities: &Identities,
+    exec_root: CacheExecRoot,
+    tasks: &TaskGroup,
+) -> anyhow::Result<Arc<Distrust>> {
+    let cutoff_store = CutoffStore::new(bucket, &settings.cache_dir);
+    let (bans, copies) = shared_folder(bucket, disk, ShortcutBans::FOLDER)
+        .context("cannot use the folder for cold tools (--cache_dir)")?;
+    let shortcut_bans = ShortcutBans::start(bans, copies, tasks);
+    let inventory = Follower::open(inventory_folder(bucket, disk)?).await;
+    let inventory = inventory.context("cannot read the inventory of the workers' tools")?;
+    Distrust::start(
+        settings.distrust_results_before,
+        settings.actions.reuse == Some(ReuseMode::On),
+        cutoff_store,
+        identities.writers(),
+        shortcut_bans,
+        WorkerSetup { exec_root, inventory },
+        tasks,
+    )
+    .await
 }
 
 /// Starts cluster membership, if configured. Discovery starts later.
@@ -185,7 +178,7 @@ pub(super) async fn open_bucket(
 ) -> anyhow::Result<Arc<Bucket>> {
     let defaults = flags.settings();
     let bucket = BucketSettings {
-        deadline: crate::flags::test_timers::TIMEOUTS.shorten(defaults.deadline),
+        deadline: bbb_flags::test_timers::TIMEOUTS.shorten(defaults.deadline),
         buffer_bytes: memory.bucket_bytes,
         index_bytes: memory.index_bytes,
         records_bytes: memory.results_bytes - memory.chunk_origins_bytes(),
@@ -323,4 +316,19 @@ pub(super) fn direct_results(
         let action_cache = Arc::new(Trusted::new(bucket.action_cache(name), Arc::clone(&distrust)));
         Stores { action_cache, ..instances.get(name) }
     })))
+}
+
+/// The redaction rules that the flags add to the built-in ones, and the key of fingerprints.
+async fn redaction(
+    settings: &Settings,
+    bucket: Option<&Arc<Bucket>>,
+    tasks: &TaskGroup,
+) -> Arc<Redaction> {
+    let setting = StoredSetting::new(fingerprint_key::SETTING, bucket, &settings.cache_dir);
+    Arc::new(Redaction {
+        patterns: settings.events.redact.clone(),
+        keep_env: settings.events.keep_env.clone(),
+        secrets: settings.access.headers().map(|header| header.value.clone()).collect(),
+        fingerprint_key: fingerprint_key::start(setting, tasks).await,
+    })
 }

@@ -7,6 +7,8 @@ use anyhow::Context as _;
 use bbb_client::WorkerServer;
 use bbb_dyn_async::dyn_async;
 use bbb_external_worker::ExternalWorker;
+use bbb_flags::Settings;
+use bbb_health::kinds::FindingKind;
 use bbb_registry::{Image, ImageRequest, ImageSource, PullError, PullProgress};
 use bbb_scheduler::{OperationId, Task};
 use bbb_work_wire::proto::{ImageQuestion, answer::Answer};
@@ -21,8 +23,6 @@ use super::{
     worker::{ClusterAccess, start_executor},
 };
 use crate::{
-    flags::Settings,
-    health::{self, kinds::FindingKind},
     node::{memory::MemorySplit, summary, task_groups::TaskGroups},
     process::{self, open_files, systemd},
 };
@@ -56,7 +56,7 @@ pub async fn run_external(settings: Settings, server: WorkerServer) -> anyhow::R
     let report = move |kind: &FindingKind, cause: Option<String>| {
         for_findings.report(kind.id, cause.as_ref());
     };
-    health::watch_sandbox(&worker.capabilities, &groups.services, report);
+    worker.capabilities.watch(&groups.services, report);
     process::spawn_memory_release(&groups.services);
     systemd::notify_ready(None, &groups.services);
     let call_drain = call_drain(&settings);

@@ -19,7 +19,7 @@ const MAX_PAUSE: Duration = Duration::from_hours(1);
 /// A store that is full or down does not keep the node from starting.
 pub(super) async fn start(setting: StoredSetting, tasks: &TaskGroup) -> FingerprintKey {
     let key = FingerprintKey::default();
-    let mut secret = crate::commands::init::new_secret();
+    let mut secret = bbb_deploy::init::new_secret();
     synchronize(&setting, &mut secret, &key).await;
     let shared = key.clone();
     let stop = tasks.stop();

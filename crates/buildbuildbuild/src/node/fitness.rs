@@ -4,15 +4,12 @@ use std::sync::Arc;
 
 use bbb_distrust::Distrust;
 use bbb_dyn_async::dyn_async;
+use bbb_health::{NodeHealth, kinds};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MembershipHandle;
-use bbb_node_rpc::{Fitness, LocalNode};
+use bbb_node_rpc::{Fitness, LocalNode, work::SchedulerHandle};
 
 use super::data::NodeStores;
-use crate::{
-    health::{NodeHealth, kinds},
-    node::scheduler_handle::SchedulerHandle,
-};
 
 /// `None` outside a cluster.
 pub(super) fn start(

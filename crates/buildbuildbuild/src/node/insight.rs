@@ -6,19 +6,20 @@ mod disk_usage;
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use bbb_flags::{Settings, test_timers::COMPACTION};
 use bbb_row_archive::{CompactionSchedule, RowArchive, RowWriter};
 use bbb_row_index::{Compactor, IndexSettings, RowIndex};
 use bbb_rows::Recorder;
 
-use crate::flags::test_timers::COMPACTION;
 use bbb_bucket::{Bucket, BucketLocation};
 use bbb_disk::Disk;
 use bbb_lifecycle::TaskGroup;
 use bbb_web::S3Server;
-use object_store::{ObjectStore, local::LocalFileSystem, prefix::PrefixStore};
+use object_store::ObjectStore;
 
-use crate::flags::Settings;
 use disk_usage::DiskUsage;
+
+use super::folders::object_folder;
 
 /// The folder in the bucket and in `--cache_dir`. The cache's garbage collection and eviction skip
 /// it.
@@ -100,19 +101,6 @@ pub(crate) fn server(settings: &Settings) -> Option<S3Server> {
         region: flags.region.clone(),
         virtual_hosted_style: flags.virtual_hosted_style,
     })
-}
-
-/// The objects below `root` in the bucket, or without one in `--cache_dir`.
-pub(crate) fn object_folder(
-    bucket: Option<&Arc<Bucket>>,
-    disk: &Disk,
-    root: &str,
-) -> anyhow::Result<Arc<dyn ObjectStore>> {
-    if let Some(bucket) = bucket {
-        return Ok(Arc::new(PrefixStore::new(bucket.objects(), bucket.key(root))));
-    }
-    let files = LocalFileSystem::new_with_prefix(disk.dir())?;
-    Ok(Arc::new(PrefixStore::new(files.with_fsync(true).with_automatic_cleanup(true), root)))
 }
 
 /// Hourly compaction of the row archive. `COMPACTION` shortens the waits only in tests.

@@ -5,15 +5,12 @@ use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
+use bbb_health::{NodeHealth, kinds};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::MemberLoad;
+use bbb_node_rpc::work::SchedulerHandle;
 use bbb_rows::Recorder;
 use tokio::{sync::watch, time::sleep};
-
-use crate::{
-    health::{NodeHealth, kinds},
-    node::scheduler_handle::SchedulerHandle,
-};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const SAMPLES_PER_MINUTE: usize = 60;

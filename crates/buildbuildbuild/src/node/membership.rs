@@ -16,6 +16,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_bucket::{Bucket, NodeMark};
 use bbb_disk::Disk;
+use bbb_flags::{ClusterFlags, Settings};
 use bbb_lifecycle::TaskGroup;
 use bbb_logs::LocalLogs;
 use bbb_membership::{
@@ -25,21 +26,17 @@ use bbb_membership::{
 };
 use bbb_node_rpc::{
     Connections, Fitness, FitnessSources, Introductions, LocalNode, NodeServer, NodeService,
-    PeerTier, PeerTierSettings, ReadingPeers, SharedImages, SharedLogs, SharedObjectsServer,
-    SharedObjectsService,
+    PeerStats, PeerTier, PeerTierSettings, ReadingPeers, SharedImages, SharedLogs,
+    SharedObjectsServer, SharedObjectsService,
     assets::SharedAssets,
     work::{ClusterDispatch, MakeScheduler, PeerTransport, WorkSettings},
 };
 use bbb_registry::Registries;
 use bbb_scheduler::findings::Unfitness;
+use bbb_sync::{unix_ms, wall_clock};
 use tokio::{net::UdpSocket, sync::watch};
 
-use crate::{
-    flags::{ClusterFlags, Settings},
-    node::{addresses, assets::AssetForwarder, cluster_key},
-    operator::ClusterInfo,
-    process::unix_ms,
-};
+use crate::node::{addresses, assets::AssetForwarder, cluster_key};
 
 /// The cluster components of a node.
 pub(crate) struct Membership {
@@ -101,6 +98,16 @@ impl AdvertisedProperties {
     }
 }
 
+/// The cluster's state, as the routes for operators show it.
+#[derive(Clone)]
+pub(crate) struct ClusterInfo {
+    /// The cluster's name.
+    pub(crate) name: String,
+    pub(crate) members: MembershipHandle,
+    /// Counters of peer traffic.
+    pub(crate) stats: Arc<dyn Fn() -> PeerStats + Send + Sync>,
+}
+
 impl Membership {
     /// Starts gossip and the peer connections, in the task groups `gossip` and `peers`. `listening`
     /// is the node's TCP address. `hints_bytes` is the memory for hints about which node caches a
@@ -121,13 +128,10 @@ impl Membership {
     ) -> anyhow::Result<Self> {
         let ring = cluster_key::ring(flags, bucket, peers).await?;
         let tls = NodeTls::new(&ring).context("cannot generate the node's certificates")?;
-        let socket = UdpSocket::bind(flags.bind).await.with_context(|| {
-            format!("cannot listen on {} for gossip (--bind_host, --bind_port); use a free port and a local address", flags.bind)
-        })?;
-        let bound = socket.local_addr().context("cannot get the address of the gossip socket")?;
+        let (socket, bound) = bind_gossip(flags).await?;
         let me = MemberId {
             name: settings.node_name.as_str().into(),
-            generation: unix_ms(),
+            generation: unix_ms(wall_clock()),
             gossip: flags.advertised_gossip(bound),
             port: flags.advertised_port(listening),
         };
@@ -155,13 +159,7 @@ impl Membership {
         };
         let introduce = Arc::clone(&introductions);
         let cluster = MembershipHandle::start(me, socket, envelope, introduce, own, gossip)?;
-        let for_updates = cluster.clone();
-        introductions.on_introduction(move |member, properties| {
-            for_updates.update_properties(member, properties);
-        });
-        let for_retries = cluster.clone();
-        introductions.on_repeat_needed(move |member| for_retries.introduce_again(member));
-        introductions.follow(cluster.view(), peers);
+        link_introductions(&introductions, &cluster, peers);
         bucket.set_peers(Box::new(introductions.reading_peers(cluster.view())));
         connections.follow(cluster.view(), peers);
         let listed = flags.autojoin_s3.as_ref().map(|_| ListedNodes::unknown()).unwrap_or_default();
@@ -329,7 +327,7 @@ impl Membership {
 
     /// The service that reads the bucket for peers that cannot.
     pub(crate) fn shared_objects_service(&self) -> SharedObjectsServer<SharedObjectsService> {
-        self.introductions.shared_objects_service(&super::data::SHARED_FOLDERS)
+        self.introductions.shared_objects_service(&super::folders::SHARED_FOLDERS)
     }
 
     /// The mTLS configuration for incoming connections from peers.
@@ -364,6 +362,29 @@ impl Membership {
     pub(crate) async fn leave(&self) {
         self.cluster.leave().await;
     }
+}
+
+async fn bind_gossip(flags: &ClusterFlags) -> anyhow::Result<(UdpSocket, SocketAddr)> {
+    let socket = UdpSocket::bind(flags.bind).await.with_context(|| {
+        format!("cannot listen on {} for gossip (--bind_host, --bind_port); use a free port and a local address", flags.bind)
+    })?;
+    let bound = socket.local_addr().context("cannot get the address of the gossip socket")?;
+    Ok((socket, bound))
+}
+
+/// Tells the gossip what introductions reveal, and tells the introductions who the members are.
+fn link_introductions(
+    introductions: &Arc<Introductions>,
+    cluster: &MembershipHandle,
+    peers: &TaskGroup,
+) {
+    let for_updates = cluster.clone();
+    introductions.on_introduction(move |member, properties| {
+        for_updates.update_properties(member, properties);
+    });
+    let for_retries = cluster.clone();
+    introductions.on_repeat_needed(move |member| for_retries.introduce_again(member));
+    introductions.follow(cluster.view(), peers);
 }
 
 /// Encrypts and authenticates gossip packets with the cluster's keys.

@@ -7,7 +7,7 @@ use bbb_bucket::{Bucket, BucketStats};
 use bbb_digest::Digest;
 use bbb_disk::Disk;
 use bbb_lifecycle::{Stop, TaskGroup};
-use bbb_node_rpc::PeerTier;
+use bbb_node_rpc::{PeerTier, work::SchedulerHandle};
 use bbb_rows::{
     EntryKind, EvictionReason, EvictionRow, NodeRow, Peer, PoolRow, Recorder, Tier, TransferRow,
 };
@@ -15,10 +15,7 @@ use bbb_scheduler::{Snapshot, WorkerOffer};
 use bbb_tracker::pools;
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    node::scheduler_handle::{SchedulerHandle, pool_loads},
-    process,
-};
+use crate::{node::pool_loads::pool_loads, process};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(60);

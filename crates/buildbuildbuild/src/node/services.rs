@@ -12,13 +12,18 @@ use bbb_bucket::Bucket;
 use bbb_digest::InstanceName;
 use bbb_disk::Disk;
 use bbb_distrust::Distrust;
+use bbb_flags::Settings;
 use bbb_grpc::{
     Budgets, Services,
     asset::AssetService,
     execution::{Execution, ExecutionSettings, Reuse},
     operations::Operations,
 };
-use bbb_node_rpc::{Fitness, ImagesService, work::WorkService};
+use bbb_health::{NodeHealth, WatchedBucket};
+use bbb_node_rpc::{
+    Fitness, ImagesService,
+    work::{SchedulerHandle, WorkService},
+};
 use bbb_port::{CallMetrics, ClientTls, IsOwnMachine, Port, TlsFiles};
 use bbb_rechecks::Rechecks;
 use bbb_scheduler::WorkerOffer;
@@ -31,12 +36,10 @@ use bbb_worker::NodeCoordinator;
 use bbb_worker_gateway::Gateway;
 
 use crate::{
-    flags::Settings,
-    health::{NodeHealth, WatchedBucket},
     node::{
         addresses, build_events::BuildEvents, insight::Insight, live_logs::NodeLogs,
-        membership::Membership, memory::MemorySplit, scheduler_handle::SchedulerHandle,
-        shutdown::RunningCalls, task_groups::TaskGroups,
+        membership::Membership, memory::MemorySplit, shutdown::RunningCalls,
+        task_groups::TaskGroups,
     },
     operator::{
         NodeState, confirmation::Propagation, distrust, forget, identities, images::NodeImages,
@@ -345,6 +348,6 @@ pub(crate) fn max_blob_bytes(settings: &Settings) -> u64 {
 /// Reads the certificates for clients.
 pub(crate) fn client_tls(files: &TlsFiles) -> anyhow::Result<Arc<ClientTls>> {
     let mut tls = ClientTls::open(files.clone())?;
-    tls.check_every = crate::flags::test_timers::TIMEOUTS.shorten(tls.check_every);
+    tls.check_every = bbb_flags::test_timers::TIMEOUTS.shorten(tls.check_every);
     Ok(Arc::new(tls))
 }

@@ -13,8 +13,10 @@ use std::{
     time::Duration,
 };
 
+use bbb_flags::{Settings, test_timers::JOB_WAIT};
 use bbb_html::format::plural;
 use bbb_lifecycle::Signals;
+use bbb_node_rpc::work::SchedulerHandle;
 use bbb_port::{Drain, Health, HealthState, OpenCalls};
 use bbb_scheduler::core::TurnAway;
 use bbb_tiers::Tiers;
@@ -23,8 +25,7 @@ use futures::{FutureExt as _, future::OptionFuture};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
-    flags::{Settings, test_timers::JOB_WAIT},
-    node::{membership::Membership, scheduler_handle::SchedulerHandle, task_groups::TaskGroups},
+    node::{membership::Membership, task_groups::TaskGroups},
     process::systemd,
 };
 

@@ -11,6 +11,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bbb_grpc::execution::{Reruns, SavingCall};
 use bbb_lifecycle::TaskGroup;
+use bbb_node_rpc::work::SchedulerHandle;
 use bbb_platform::names::WORKER;
 use bbb_scheduler::{Absence, SPARE, Snapshot, Stage, Watch, WorkerState};
 use object_store::ObjectStore;
@@ -18,7 +19,6 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::list::FOLDER;
 use self::list::SaveList;
-use super::scheduler_handle::SchedulerHandle;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
@@ -75,10 +75,11 @@ impl SpareKeeper {
             self.follow_calls(&snapshot).await;
             let saves = self.list.latest(&snapshot).await;
             self.attempts.retain(|(worker, key), attempt| {
-                snapshot.workers.iter().any(|it| it.offer.name == *worker)
-                    && (attempt.call.is_some() || saves.iter().any(|it| it.spare_key() == *key))
+                snapshot.workers.iter().any(|attached| attached.offer.name == *worker)
+                    && (attempt.call.is_some() || saves.iter().any(|save| save.spare_key() == *key))
             });
-            let is_idle = |it: &&WorkerState| it.busy == 0 && it.calls == 0 && takes_work(it);
+            let is_idle =
+                |worker: &&WorkerState| worker.busy == 0 && worker.calls == 0 && takes_work(worker);
             for worker in snapshot.workers.iter().filter(is_idle) {
                 if let Some(save) = saves.iter().find(|save| self.is_due(worker, save)) {
                     self.prepare(worker, save).await;
@@ -91,13 +92,15 @@ impl SpareKeeper {
     async fn follow_calls(&mut self, snapshot: &Snapshot) {
         for ((name, _), attempt) in &mut self.attempts {
             let Some(state) = attempt.call.as_mut().map(Watch::current) else { continue };
-            let worker = snapshot.workers.iter().find(|it| it.offer.name == *name);
-            let is_needed = |it: &WorkerState| it.busy >= it.offer.slots || it.calls > 1;
+            let worker = snapshot.workers.iter().find(|worker| worker.offer.name == *name);
+            let is_needed =
+                |worker: &WorkerState| worker.busy >= worker.offer.slots || worker.calls > 1;
             if state.stage.is_completed() {
-                attempt.has_failed = SavingCall::exit_code(&state.stage).is_some_and(|it| it != 0);
+                attempt.has_failed =
+                    SavingCall::exit_code(&state.stage).is_some_and(|code| code != 0);
                 attempt.call = None;
             } else if matches!(state.stage, Stage::Queued { .. })
-                || worker.is_none_or(|it| is_needed(it) || !takes_work(it))
+                || worker.is_none_or(|worker| is_needed(worker) || !takes_work(worker))
             {
                 // Only a scheduler that has stopped refuses.
                 let _ = self.scheduler.dispatch().cancel(state.id).await;
@@ -120,17 +123,20 @@ impl SpareKeeper {
 
     async fn prepare(&mut self, worker: &WorkerState, save: &SavingCall) {
         let name = (worker.offer.name.clone(), save.spare_key());
-        let earlier = self.attempts.remove(&name).filter(|it| !it.is_outdated(worker));
+        let earlier = self.attempts.remove(&name).filter(|attempt| !attempt.is_outdated(worker));
         let mut attempt = Attempt {
             call: None,
             started: Instant::now(),
-            backoff: earlier.map_or(FIRST_BACKOFF, |it| (2 * it.backoff).min(MAX_BACKOFF)),
+            backoff: earlier
+                .map_or(FIRST_BACKOFF, |attempt| (2 * attempt.backoff).min(MAX_BACKOFF)),
             has_failed: false,
             uptime: worker.offer.uptime,
             called_ms: latest_call_ms(worker),
         };
         let submission = self.reruns.spare(save).await;
-        if let Some(mut submission) = submission.filter(|it| worker.offer.fits(&it.requirement)) {
+        if let Some(mut submission) =
+            submission.filter(|submission| worker.offer.fits(&submission.requirement))
+        {
             submission.requirement = submission.requirement.with([(WORKER, &*name.0)]);
             attempt.call = self.scheduler.dispatch().submit(submission).await.ok();
             attempt.call.iter_mut().for_each(|call| call.on_drop(Absence::Left));

@@ -8,13 +8,12 @@ use std::net::SocketAddr;
 
 use bbb_access::INVITE_COMMAND;
 use bbb_bucket::GUARANTEED_LIFETIME_WITH_LIMIT;
+use bbb_flags::{BucketFlags, ClusterFlags, Settings, WebUiMode, format_duration};
+use bbb_health::open_ports::{open_executor_warning, unreachable_port_warning};
 use bbb_platform::decimal::format_bytes;
 
 pub(crate) use actions::WorkerCapabilities;
 pub(crate) use actions::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy};
-
-use crate::flags::{BucketFlags, ClusterFlags, Settings, WebUiMode, format_duration};
-use crate::health::open_ports::{open_executor_warning, unreachable_port_warning};
 
 /// The last line of an unoptimized build's summary.
 const DEBUG_BUILD: &str = "this is a debug build: good for trying out, but not for measuring; \
@@ -190,7 +189,7 @@ fn bucket_line(bucket: &BucketFlags) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flags::{Flags, Machine};
+    use bbb_flags::{Flags, Machine};
 
     fn summarize(flags: Flags, bound: &str) -> Summary {
         let machine = Machine {

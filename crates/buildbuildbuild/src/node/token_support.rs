@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use bbb_client::Invitation;
+use bbb_deploy::init::certificates::AUTHORITY_PREFIX;
 use bbb_node_rpc::Fitness;
 use bbb_port::ClientTls;
 use bbb_web::{Invited, TokenSupport};
 use futures::future::BoxFuture;
-
-use crate::commands::init::certificates::AUTHORITY_PREFIX;
 
 pub(super) struct NodeTokenSupport {
     /// `None` outside a cluster.

@@ -7,7 +7,12 @@ use anyhow::Context as _;
 use axum::Router;
 use bbb_access::Gate;
 use bbb_bucket::Bucket;
+use bbb_flags::{Settings, WebUiMode};
 use bbb_grpc::Services;
+use bbb_health::{
+    NodeHealth,
+    kinds::{MACHINE_MISSING, Severity},
+};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{MemberLoad, MemberProperties};
 use bbb_port::{ClientTls, Port};
@@ -19,11 +24,6 @@ use bbb_web::{
 use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
-    flags::{Settings, WebUiMode},
-    health::{
-        NodeHealth,
-        kinds::{MACHINE_MISSING, Severity},
-    },
     node::{services::ServiceDependencies, token_support::NodeTokenSupport},
     operator::bucket_usage,
 };

@@ -10,6 +10,7 @@ use std::{
 use anyhow::Context as _;
 use bbb_disk::Disk;
 use bbb_docker::{Docker, WithDocker};
+use bbb_flags::Settings;
 use bbb_images::{ImageStager, Images, SourceOf, UnpackedImages};
 use bbb_input_layer::{LayerSettings, LayerStager};
 use bbb_inventory::Leader;
@@ -25,7 +26,6 @@ use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use super::{components::Components, data::NodeStores};
 use crate::{
-    flags::Settings,
     node::{
         memory::MemorySplit,
         summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, WorkerCapabilities, sandbox_remedy},
@@ -132,7 +132,7 @@ pub(super) async fn start_executor(
     let tool_folders = bbb_sandbox::TOOL_FOLDERS.map(PathBuf::from).into();
     let mut reporter =
         tool_reporter(&offer, Arc::clone(&sandbox), tool_folders, (cluster.leader)(&offer));
-    reporter.check_every = crate::flags::test_timers::TIMEOUTS.shorten(reporter.check_every);
+    reporter.check_every = bbb_flags::test_timers::TIMEOUTS.shorten(reporter.check_every);
     worker.tools = Some(Arc::clone(&reporter.recorder));
     reporter.spawn(&groups.cleaning);
     let mut local = LocalExecutor::new(worker, coordinator, sandbox, &groups.cleaning)
@@ -254,8 +254,8 @@ fn worker_settings(
     worker.default_image.clone_from(&settings.images.default);
     worker.persistent_workers = settings.actions.persistent_workers;
     worker.memory_bytes = offer.capacity.memory_bytes;
-    worker.job_hold = crate::flags::test_timers::TIMEOUTS.shorten(worker.job_hold);
-    worker.save_renewal = crate::flags::test_timers::SAVES.shorten(worker.save_renewal);
+    worker.job_hold = bbb_flags::test_timers::TIMEOUTS.shorten(worker.job_hold);
+    worker.save_renewal = bbb_flags::test_timers::SAVES.shorten(worker.save_renewal);
     worker.hard_link_inputs = settings.hard_link_inputs;
     worker.network = settings.sandbox_network;
     worker.is_bridged = settings.is_bridged;

@@ -7,18 +7,15 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_bucket::BucketStats;
+use bbb_health::{Finding, kinds};
 use bbb_membership::{Departure, Member};
-use bbb_node_rpc::PeerStats;
+use bbb_node_rpc::{PeerStats, work::LocalWork};
 use bbb_platform::names::{ANY_IMAGE, IMAGE};
 use bbb_rows::Timestamp;
 use bbb_scheduler::{QueueState, Snapshot, WorkerState};
 use serde_json::{Value, json};
 
 use super::{NodeState, metrics::requirements};
-use crate::{
-    health::{Finding, kinds},
-    node::scheduler_handle::LocalWork,
-};
 
 /// How many action queues, the longest first, and how many workers are shown.
 const MAX_SHOWN: usize = 1000;

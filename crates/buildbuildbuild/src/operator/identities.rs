@@ -15,19 +15,16 @@ use bbb_access::{
 };
 use bbb_bucket::Bucket;
 use bbb_disk::Disk;
+use bbb_flags::{RequiredHeader, Settings, WebUiMode};
 use bbb_lifecycle::TaskGroup;
+use bbb_node_rpc::work::SchedulerHandle;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    flags::{RequiredHeader, Settings, WebUiMode},
-    node::{data::shared_folder, scheduler_handle::SchedulerHandle},
+    node::folders::{ACCESS_FOLDER, shared_folder},
     operator::{confirmation::Propagation, route_rules::caller},
 };
-
-/// The folder for tokens and distrusted writers, in the bucket or in `--cache_dir`. Garbage
-/// collection and eviction skip it.
-pub(crate) const FOLDER: &str = "access/v1";
 
 pub(crate) type HttpError = (StatusCode, String);
 
@@ -38,13 +35,14 @@ pub(crate) async fn start(
     audit: Audit,
     tasks: &TaskGroup,
 ) -> anyhow::Result<Arc<Identities>> {
-    let (store, on_disk) = shared_folder(bucket, disk, FOLDER)
+    let (store, on_disk) = shared_folder(bucket, disk, ACCESS_FOLDER)
         .context("cannot use the folder for tokens (--cache_dir)")?;
     let identities = Identities::start(access_rules(settings)?, store, on_disk, audit, tasks).await;
     identities.map_err(|error| match error {
         Error::Invalid(_) => anyhow::Error::new(error).context("cannot use --policy"),
-        Error::Unavailable(_) => anyhow::Error::new(error)
-            .context(format!("cannot read the tokens and the distrusted writers in {FOLDER}")),
+        Error::Unavailable(_) => anyhow::Error::new(error).context(format!(
+            "cannot read the tokens and the distrusted writers in {ACCESS_FOLDER}"
+        )),
     })
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_build_events::ACK_LAG_BOUNDS;
+use bbb_health::{WORKER_KINDS, kinds};
 use bbb_metrics::Scrape;
 use bbb_port::HealthState;
 use bbb_rows::RowTable;
@@ -19,10 +20,7 @@ pub(super) use work::requirements;
 pub(crate) use worker::{WorkerMetrics, WorkerSources};
 
 use super::NodeState;
-use crate::{
-    health::{WORKER_KINDS, kinds},
-    process::{self, open_files},
-};
+use crate::process::{self, open_files};
 
 pub(super) async fn page(State(node): State<Arc<NodeState>>) -> impl IntoResponse {
     let own = node.scheduler.local_work().await;

@@ -64,8 +64,9 @@ mod tests {
 
     #[test]
     fn every_route_has_a_rule() {
-        let mut routes =
-            BTreeSet::from_iter(routes_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src")));
+        let folders = ["src", "../operations/health/src"];
+        let folders = folders.map(|folder| Path::new(env!("CARGO_MANIFEST_DIR")).join(folder));
+        let mut routes: BTreeSet<_> = folders.iter().flat_map(|folder| routes_in(folder)).collect();
         assert!(routes.remove("/images/{verb}"));
         routes.extend(["/images/pin", "/images/pull"].map(str::to_owned));
         assert_eq!(routes, RULES.iter().map(|(_, path, _)| (*path).to_owned()).collect());

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::NodeState;
-use crate::node::scheduler_handle::pool_loads;
+use crate::node::pool_loads::pool_loads;
 
 const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -10,6 +10,7 @@ use std::{
 
 use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_client::VERSION;
+use bbb_health::Finding;
 use bbb_html::format::{self, count, micros, percent, plural};
 use bbb_membership::{ClusterView, Member};
 use bbb_port::HealthState;
@@ -22,7 +23,6 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{NodeState, bucket_usage};
-use crate::health::Finding;
 
 /// How long the scheduler and the index may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
+use bbb_flags::{Flags, Machine, Settings};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::sleep;
-
-use crate::flags::{Flags, Machine, Settings};
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 
@@ -25,7 +24,8 @@ pub async fn supervise(
         && std::env::var_os("NOTIFY_SOCKET").is_some();
     let mut node = Box::pin(node(settings));
     let has_address = || {
-        let settings = Machine::of_host().ok().and_then(|it| Settings::resolve(flags, &it).ok());
+        let settings =
+            Machine::of_host().ok().and_then(|machine| Settings::resolve(flags, &machine).ok());
         settings.is_some_and(|settings| !settings.listen.ip().is_loopback())
     };
     let address_comes = async {

@@ -14,7 +14,7 @@ const NOISY_LIBRARIES: [&str; 7] =
 const WITHOUT_FUSER: &str = "fuser=off";
 
 /// The filter for `directives`, which are separated by commas as in
-/// [`Settings::log_filter`](crate::flags::Settings::log_filter).
+/// [`Settings::log_filter`](bbb_flags::Settings::log_filter).
 ///
 /// # Errors
 /// If a directive is malformed.

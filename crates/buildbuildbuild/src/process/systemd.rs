@@ -6,11 +6,10 @@
 use std::{convert::Infallible, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
+use bbb_node_rpc::work::SchedulerHandle;
 use bbb_worker::MAX_CALL_WAIT;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
-
-use crate::node::scheduler_handle::SchedulerHandle;
 
 /// How often a start that is still in progress asks for more time.
 const EXTEND_EVERY: Duration = Duration::from_secs(20);

@@ -81,7 +81,7 @@ impl DoctorFolder {
 #[test]
 fn a_shadowed_rule_is_a_warning_with_its_line_and_the_policy_of_init_has_none() {
     let folder = DoctorFolder::new();
-    let policy = include_str!("../../src/commands/init/policy.toml").to_owned();
+    let policy = include_str!("../../../operations/deploy/src/init/policy.toml").to_owned();
     let policy = (policy + bbb_access::DEFAULT_RULES)
         .replace("HASH", &"0".repeat(64))
         .replace("METRICS", &"1".repeat(64));

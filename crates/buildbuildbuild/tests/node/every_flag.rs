@@ -8,7 +8,7 @@ mod node_flags;
 
 use std::{fs, path::Path};
 
-use buildbuildbuild::flags::Flags;
+use bbb_flags::Flags;
 use clap::CommandFactory as _;
 
 #[test]

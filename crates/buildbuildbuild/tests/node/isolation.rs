@@ -1,7 +1,7 @@
 //! What a whole node keeps from its actions: its files, its secrets, and the settings of its
 //! volume.
 
-use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
+use std::{assert_matches, fs, os::unix::fs::PermissionsExt as _, process::Command};
 
 use crate::rig::{Files, Node, files};
 
@@ -29,7 +29,7 @@ fn refusal(line: &[String], flags: &[&str]) -> String {
         .args(flags)
         .output()
         .unwrap();
-    assert!(matches!(output.status.code(), Some(1 | 2)), "{output:?}");
+    assert_matches!(output.status.code(), Some(1 | 2), "{output:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 

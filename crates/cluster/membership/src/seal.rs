@@ -30,10 +30,10 @@ use std::{
         Mutex,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
-use bbb_sync::lock;
+use bbb_sync::{lock, unix_ms};
 use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 
 use crate::keys::{KeyId, KeyRing};
@@ -291,12 +291,6 @@ fn stamp(secret: &[u8]) -> Option<[u64; 3]> {
         *number = u64::from_le_bytes(*bytes);
     }
     Some(numbers)
-}
-
-/// Unix time in milliseconds, saturating at both ends.
-fn unix_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

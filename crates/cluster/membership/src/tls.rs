@@ -56,7 +56,7 @@ impl NodeTls {
     /// # Errors
     /// As for [`new`](Self::new).
     pub fn with_clock(ring: &KeyRing, clock: Arc<dyn TimeProvider>) -> Result<Self, TlsError> {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let mut authorities =
             ring.roots().iter().map(Authority::derive).collect::<Result<Vec<_>, _>>()?;
         let mut roots = RootCertStore::empty();

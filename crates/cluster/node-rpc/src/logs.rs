@@ -285,6 +285,7 @@ impl RemoteLog {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::{convert::Infallible, io};
 
     use hyper::{server::conn::http2, service::service_fn};
@@ -319,7 +320,7 @@ mod tests {
         let append = tokio::time::timeout(2 * WRITE_TIMEOUT, write(&peer, WriteRequest::default()));
         tokio::select! {
             ended = host.serve_connection(TokioIo::new(theirs), stalling) => panic!("{ended:?}"),
-            answer = append => assert!(matches!(answer, Ok(Err(CallError::TimedOut(_)))), "{answer:?}"),
+            answer = append => assert_matches!(answer, Ok(Err(CallError::TimedOut(_)))),
         }
     }
 }

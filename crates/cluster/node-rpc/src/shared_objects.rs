@@ -56,7 +56,8 @@ impl ReadingPeers {
     /// are no members, because a node that has lost the bucket cannot admit one that has restarted.
     fn candidates(&self) -> Vec<(MemberId, Option<String>)> {
         let view = Arc::clone(&self.view.borrow());
-        let members = view.others().map(|it| (it.properties.is_leaving, (it.id.clone(), None)));
+        let members =
+            view.others().map(|member| (member.properties.is_leaving, (member.id.clone(), None)));
         let mark = Some(self.mark.to_string());
         let others = view.unreachable().iter().map(|(id, _)| (false, (id.clone(), mark.clone())));
         let mut nodes = Vec::from_iter(members.chain(others));
@@ -76,7 +77,8 @@ impl ReadingPeers {
         A: prost::Message + Default + 'static,
     {
         let ask = |(node, bucket_mark)| {
-            let (peer, request) = (self.connections.to(&node), request(bucket_mark));
+            let peer = self.connections.to(&node);
+            let request = request(bucket_mark);
             async move { peer.call(peer.force_permits(), path, request, CALL_TIMEOUT).await.ok() }
         };
         let answers = stream::iter(self.candidates()).map(ask).buffer_unordered(ASKED_AT_ONCE);
@@ -154,7 +156,9 @@ impl SharedObjects for SharedObjectsService {
             key.ok_or_else(|| Status::invalid_argument("the key is malformed"))?;
         self.check_mark(bucket_mark).await?;
         let result = self.bucket.action_cache(&instance).get(action).await.map_err(unavailable)?;
-        Ok(Response::new(SharedObject { content: result.map(|it| it.encode_to_vec().into()) }))
+        Ok(Response::new(SharedObject {
+            content: result.map(|found| found.encode_to_vec().into()),
+        }))
     }
 }
 

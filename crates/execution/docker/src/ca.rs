@@ -35,10 +35,11 @@ impl ProxyCa {
         let params = CertificateParams::new([host.trim_matches(['[', ']']).to_owned()])?;
         let certificate = params.signed_by(&self.server_key, &self.issuer)?;
         let key = PrivatePkcs8KeyDer::from(self.server_key.serialize_der());
-        let config = ServerConfig::builder_with_provider(Arc::new(bbb_crypto::provider()))
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(vec![certificate.into()], key.into())?;
+        let config =
+            ServerConfig::builder_with_provider(Arc::new(bbb_outbound::crypto::provider()))
+                .with_safe_default_protocol_versions()?
+                .with_no_client_auth()
+                .with_single_cert(vec![certificate.into()], key.into())?;
         Ok(Arc::new(config).into())
     }
 }

@@ -340,6 +340,7 @@ fn stopped() -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::{
         fmt,
         sync::atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -425,7 +426,7 @@ mod tests {
             let files = many(file_bytes, differ, &is_stopped);
             let failure = trees.store(root(), files).await.unwrap_err();
             assert!(is_stopped.load(Ordering::Relaxed), "the unpacking has not stopped");
-            assert!(matches!(&failure, UriFetchError::Storage(_)), "{failure:?}");
+            assert_matches!(&failure, UriFetchError::Storage(_));
             assert!(failure.to_string().contains("putting"), "{failure}");
             assert_eq!(std::fs::read_dir(trees.disk.scratch()).unwrap().count(), 0);
         }
@@ -436,7 +437,7 @@ mod tests {
         let (_folder, trees) = trees(32 << 20, Failing(AtomicUsize::new(usize::MAX)));
         let files = many(1 << 40, u64::MAX, &Arc::default());
         let failure = trees.store(root(), files).await.unwrap_err();
-        assert!(matches!(failure, UriFetchError::Storage(Error::Full { .. })), "{failure:?}");
+        assert_matches!(failure, UriFetchError::Storage(Error::Full { .. }));
     }
 
     #[tokio::test]

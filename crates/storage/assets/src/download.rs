@@ -1,6 +1,8 @@
 //! Downloads one URL into a scratch file: follows redirects, resumes interrupted transfers,
 //! revalidates cached copies, and enforces the size limit and checksum.
 
+mod gzip;
+
 use std::{sync::Arc, time::SystemTime};
 
 use bbb_digest::Function;
@@ -13,7 +15,6 @@ use crate::{
     Integrity, OriginClient, Validators,
     failure::{FetchStatus, UriFetchError},
     freshness::fresh_until,
-    gzip,
     origin::OriginResponse,
     redirects::follow,
     retry::{AttemptError, Retries, status_error},
@@ -264,7 +265,7 @@ impl Download<'_> {
     }
 }
 
-pub(crate) fn too_large(limit_bytes: u64) -> AttemptError {
+fn too_large(limit_bytes: u64) -> AttemptError {
     let what = format!(
         "the download is larger than the limit of {limit_bytes} bytes (half of --cache_size, or a \
          constant if --bucket is set)"

@@ -117,6 +117,8 @@ impl fmt::Debug for FetchPolicy {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn policy(allow: &[&str], only: &[&str]) -> FetchPolicy {
@@ -222,11 +224,11 @@ mod tests {
         let refused = check_address(&policy, "other.com", 443, "8.8.8.8");
         assert_eq!(refused, Err(Refused::NotListed("other.com:443".into())));
         // `--fetch_only` does not permit non-public addresses.
-        assert!(matches!(check_address(&policy, "x", 1, "127.0.0.1"), Err(Refused::NotPublic(_))));
-        assert!(matches!(
+        assert_matches!(check_address(&policy, "x", 1, "127.0.0.1"), Err(Refused::NotPublic(_)));
+        assert_matches!(
             check_address(&policy, "github.com", 1, "127.0.0.1"),
             Err(Refused::NotPublic(_))
-        ));
+        );
     }
 
     #[test]

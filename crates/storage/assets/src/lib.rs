@@ -23,7 +23,6 @@ mod fetch_policy;
 mod flight;
 mod freshness;
 mod git;
-mod gzip;
 mod host_pattern;
 mod key;
 mod kind;

@@ -250,6 +250,6 @@ impl OriginClient {
 }
 
 fn tls_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
-    let provider = Arc::new(bbb_crypto::provider());
+    let provider = Arc::new(bbb_outbound::crypto::provider());
     ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
 }

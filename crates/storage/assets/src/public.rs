@@ -62,7 +62,7 @@ pub fn is_public(address: IpAddr) -> bool {
 /// The addresses that are not public, and each address that leads to one of `machines`. The order
 /// of `machines` does not matter.
 pub fn closed_ranges(machines: impl IntoIterator<Item = IpAddr>) -> Vec<RangeInclusive<IpAddr>> {
-    let machines = BTreeSet::from_iter(machines.into_iter().map(|it| it.to_canonical()));
+    let machines = BTreeSet::from_iter(machines.into_iter().map(|address| address.to_canonical()));
     let mut ranges = NOT_PUBLIC.clone();
     for address in machines.into_iter().filter(|address| is_public(*address)) {
         match address {

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bbb_digest::Digest;
 use bbb_store::Provenance;
+use bbb_sync::unix_ms;
 use prost::Message as _;
 
 use crate::AssetKind;
@@ -81,8 +82,8 @@ impl AssetRecord {
     pub(crate) fn encode(&self) -> bbb_store::Record {
         let mut metadata = RecordMetadata {
             version: VERSION,
-            since_ms: to_ms(self.since),
-            expires_ms: self.expires.map(to_ms),
+            since_ms: unix_ms(self.since),
+            expires_ms: self.expires.map(unix_ms),
             writer: Some(self.writer.clone()).filter(|it| *it != Provenance::default()),
             ..RecordMetadata::default()
         };
@@ -90,7 +91,7 @@ impl AssetRecord {
             metadata.is_fetched = true;
             metadata.etag.clone_from(&validators.etag);
             metadata.last_modified.clone_from(&validators.last_modified);
-            metadata.fresh_until_ms = validators.fresh_until.map(to_ms);
+            metadata.fresh_until_ms = validators.fresh_until.map(unix_ms);
         }
         // The content is stored as the first reference of its kind.
         let mut blobs = self.blobs.clone();
@@ -176,12 +177,6 @@ pub(crate) enum Usability {
     Stale,
     /// Ignore the record.
     Unusable,
-}
-
-/// Milliseconds since 1970.
-fn to_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn from_ms(ms: u64) -> SystemTime {

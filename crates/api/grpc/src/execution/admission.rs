@@ -62,17 +62,10 @@ impl Execution {
         client: Client,
         sent: &HeaderMap,
     ) -> Result<AdmissionOutcome, Status> {
-        let instance = instance(&request.instance_name)?;
-        let digest = request_digest(
-            request.digest_function,
-            "action_digest",
-            request.action_digest.as_ref(),
-        )?;
+        let (instance, digest) = named_action(&request)?;
         let stores =
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
         let headers = self.platform_headers(sent, &stores, digest).await?;
-        let allowance = caller.allowance(&instance);
-        let fair_share = fair_share(caller, &client, allowance);
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client.clone());
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
         let inlining = Inlining::new(&stores.cas, digest.function(), take_hints(&mut request));
@@ -99,19 +92,18 @@ impl Execution {
         }
         let restrictions = self.restrictions(caller, &instance, &options)?;
         let key = ActionKey { instance, action: digest, restrictions };
-        let submission = loaded.submission(key, &options, self.settings);
         let secrets = headers.secrets.select(&options.secret_names);
+        let secrets = secrets.map_err(status::failed_precondition)?;
+        let submission = loaded.submission(key, &options, self.settings);
         let mut submission = Submission {
-            // A lower number is more urgent, so `max` caps the priority at the caller's allowance.
-            priority: priority(&request).max(allowance.highest_priority),
-            share: fair_share,
             invocation: tracked.metadata().invocation.as_str().into(),
             description: describe(&tracked, &loaded.action, &loaded.command).into(),
             registry_credentials: headers.registry_credentials(),
-            secrets: secrets.map_err(status::failed_precondition)?,
+            secrets,
             accepts_cached: !request.skip_cache_lookup,
             ..submission.map_err(|invalid| invalid.into_status())?
         };
+        set_place_in_queue(&mut submission, &request, caller, &client);
         // Adds cluster-wide settings, such as the path of the exec root.
         cache.apply_to(&mut submission);
         if options.call.is_some() {
@@ -268,6 +260,25 @@ impl Execution {
             may_run_containers: options.uses_docker && rights.allows_any(Rights::CONTAINERS),
         })
     }
+}
+
+fn named_action(request: &ExecuteRequest) -> Result<(InstanceName, Digest), Status> {
+    let instance = instance(&request.instance_name)?;
+    let digest = request.action_digest.as_ref();
+    Ok((instance, request_digest(request.digest_function, "action_digest", digest)?))
+}
+
+/// Gives the submission its priority and its fair share, within the caller's allowance.
+fn set_place_in_queue(
+    submission: &mut Submission,
+    request: &ExecuteRequest,
+    caller: &Caller,
+    client: &Client,
+) {
+    let allowance = caller.allowance(&submission.key.instance);
+    // A lower number is more urgent, so `max` caps the priority.
+    submission.priority = priority(request).max(allowance.highest_priority);
+    submission.share = fair_share(caller, client, allowance);
 }
 
 fn priority(request: &ExecuteRequest) -> i32 {

@@ -49,7 +49,8 @@ impl Reruns {
         let restrictions = Restrictions { no_network: true, ..Restrictions::default() };
         let key = ActionKey { instance: call.instance.clone(), action: call.action, restrictions };
         let token = self.identities.spare_token(&call.instance, WARM_TIMEOUT + TOKEN_MARGIN)?;
-        let (owner, runner_key) = (Owner::Spare, call.spare_key());
+        let owner = Owner::Spare;
+        let runner_key = call.spare_key();
         let grant = CallGrant { owner, runner_key, token, ..CallGrant::default() };
         let description = Description {
             mnemonic: "Spare".into(),

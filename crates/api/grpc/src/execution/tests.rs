@@ -2,6 +2,7 @@
 //! no command.
 
 use std::{
+    assert_matches,
     collections::HashMap,
     fmt,
     net::SocketAddr,
@@ -582,7 +583,7 @@ async fn queued_operation_survives_disconnect_and_reports_position() {
     drop(stream);
     let mut watch = rig.scheduler.find(id).await.unwrap().unwrap();
     assert_eq!(&*watch.current().invocation, "build 7");
-    assert!(matches!(watch.current().stage, Stage::Queued(_)));
+    assert_matches!(watch.current().stage, Stage::Queued(_));
     let metadata = message::operation(&watch.current()).metadata.unwrap();
     let metadata = ExecuteOperationMetadata::decode(&*metadata.value).unwrap();
     let so_far = metadata.partial_execution_metadata.unwrap();

@@ -54,7 +54,7 @@ pub(crate) fn assets(instances: Arc<Instances>, disk: Arc<Disk>, tasks: &TaskGro
         Vec::new(),
         Arc::new(|_: IpAddr| false),
     );
-    let provider = Arc::new(bbb_crypto::provider());
+    let provider = Arc::new(bbb_outbound::crypto::provider());
     let tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -1,6 +1,6 @@
 //! `ByteStream` over stores in memory: reads, uploads, resumption and the memory of uploads.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{assert_matches, sync::atomic::Ordering, time::Duration};
 
 use bbb_digest::Digest;
 use bbb_reapi::proto::bytestream::{
@@ -381,7 +381,7 @@ async fn a_deadline_ends_a_call() {
     let mut request = Request::new(messages);
     request.set_timeout(Duration::from_millis(50));
     let late = client.write(request).await.unwrap_err();
-    assert!(matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled), "{late}");
+    assert_matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled, "{late}");
 }
 
 #[tokio::test]

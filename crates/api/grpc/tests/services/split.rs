@@ -1,6 +1,6 @@
 //! `SplitBlob` over a store with slow puts. Time is paused, so durations count rounds of puts.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{assert_matches, mem, sync::Arc, time::Duration};
 
 use axum::Router;
 use bbb_digest::Digest;
@@ -62,7 +62,7 @@ async fn a_retry_continues_where_the_cancelled_call_stopped() {
     let (router, memory, blob) = slow_store(SCARCE_BYTES);
     timeout(PUT * 3 / 2, split(&router, "", blob)).await.unwrap_err();
     let chunks = split(&router, "", blob).await.unwrap();
-    assert!(matches!(take_reads(&memory)[..], [0, second] if second > 0));
+    assert_matches!(take_reads(&memory)[..], [0, second] if second > 0);
     let blobs = memory.blobs.lock().unwrap();
     let parts: Vec<_> = chunks.iter().map(|chunk| &blobs[chunk][..]).collect();
     assert!(parts.concat() == blobs[&blob]);

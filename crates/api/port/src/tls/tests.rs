@@ -1,5 +1,6 @@
 //! Tests with valid, invalid and renewed TLS files.
 
+use std::assert_matches;
 use std::time::UNIX_EPOCH;
 
 use super::*;
@@ -95,7 +96,8 @@ fn accepts_pem_as_people_save_it() {
         for chain in [leaf.cert_pem() + &authority.pem(), authority.pem() + &leaf.cert_pem()] {
             fs::write(&files.cert, save(chain)).unwrap();
             fs::write(&files.key, save(leaf.key_pem())).unwrap();
-            let certified = files.certified(&files.read().unwrap(), now(), &bbb_crypto::provider());
+            let certified =
+                files.certified(&files.read().unwrap(), now(), &bbb_outbound::crypto::provider());
             assert_eq!(certified.unwrap().cert, expected);
         }
     }
@@ -142,13 +144,13 @@ fn renewed_files_are_taken_and_bad_ones_are_not() {
     let renewed = authority.leaf();
     fs::write(&tls.files.cert, renewed.cert_pem()).unwrap();
     // The key is still the old one.
-    assert!(matches!(tls.reload(now()), Err(TlsError::OtherKey(..))));
+    assert_matches!(tls.reload(now()), Err(TlsError::OtherKey(..)));
     assert!(Arc::ptr_eq(&tls.config(), &first));
     fs::write(&tls.files.key, renewed.key_pem()).unwrap();
     assert_eq!(tls.reload(now()).unwrap(), Reload::Renewed);
     assert!(!Arc::ptr_eq(&tls.config(), &first));
     let later = now() + Duration::from_secs(100 * 366 * 86_400);
-    assert!(matches!(tls.reload(later), Err(TlsError::Expired(..))));
+    assert_matches!(tls.reload(later), Err(TlsError::Expired(..)));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of sparse files in tar archives, as assets and as layers.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::{
@@ -85,7 +87,7 @@ fn holes_count_against_the_limits() {
     assert!(refused(&bomb).contains("decompression bomb"), "{}", refused(&bomb));
     let limits = UnpackLimits::of_bytes(1 << 20);
     let error = unpacked_within(FIXTURES[0], &limits).unwrap_err();
-    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
+    assert_matches!(error, UnpackError::LimitExceeded(_));
 }
 
 #[test]

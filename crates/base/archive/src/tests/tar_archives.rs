@@ -1,5 +1,6 @@
 //! Tests of `unpack` with valid, damaged and malicious tar archives, which `make.rs` builds.
 
+use std::assert_matches;
 use std::io;
 
 use proptest::prelude::*;
@@ -279,20 +280,20 @@ fn enforces_limits() {
     for compressed in [gzip(&archive), bzip2(&archive), zstd(&archive)] {
         assert!(unpacked(&compressed).is_ok());
         let error = unpacked_within(&compressed, &limits).unwrap_err();
-        assert!(
-            matches!(&error, UnpackError::LimitExceeded(what) if what.contains("decompression bomb")),
-            "{error:?}"
+        assert_matches!(
+            &error,
+            UnpackError::LimitExceeded(what) if what.contains("decompression bomb")
         );
     }
     let limits = UnpackLimits { bytes: 1 << 20, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
-    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
+    assert_matches!(error, UnpackError::LimitExceeded(_));
 
     // The headers claim data that is absent.
     let error = unpacked(&header(b'L', b"", b"", 1 << 32)).unwrap_err();
-    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
+    assert_matches!(error, UnpackError::LimitExceeded(_));
     let error = unpacked(&header(b'0', b"a", b"", 1 << 32)).unwrap_err();
-    assert!(matches!(error, UnpackError::Damaged(_)), "{error:?}");
+    assert_matches!(error, UnpackError::Damaged(_));
 }
 
 #[test]
@@ -309,11 +310,11 @@ fn unpacks_a_stream() {
     unpack_tar(&*archive, &LIMITS, &mut recorded).unwrap();
     assert_eq!(recorded.0, ["a = 700 bytes"]);
     let error = unpack_tar(&archive[..1024], &LIMITS, &mut Recorder::default()).unwrap_err();
-    assert!(matches!(error, UnpackError::Damaged(_)), "{error:?}");
+    assert_matches!(error, UnpackError::Damaged(_));
     let limits = UnpackLimits::of_bytes(100);
     let error =
         unpack_tar(io::repeat(0).take(1000), &limits, &mut Recorder::default()).unwrap_err();
-    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
+    assert_matches!(error, UnpackError::LimitExceeded(_));
 }
 
 proptest! {

@@ -1,5 +1,7 @@
 //! Tests of `unpack` with valid, damaged and malicious zip archives, which `make.rs` builds.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::{
@@ -197,19 +199,19 @@ fn enforces_limits() {
     assert!(unpacked(&archive).is_ok());
     let limits = UnpackLimits { ratio_exempt_bytes: 3 << 20, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
-    assert!(
-        matches!(&error, UnpackError::LimitExceeded(what) if what.contains("decompression bomb")),
-        "{error:?}"
+    assert_matches!(
+        &error,
+        UnpackError::LimitExceeded(what) if what.contains("decompression bomb")
     );
     let limits = UnpackLimits { entries: 1, ..LIMITS };
     let error = unpacked_within(&archive, &limits).unwrap_err();
-    assert!(matches!(error, UnpackError::LimitExceeded(_)), "{error:?}");
+    assert_matches!(error, UnpackError::LimitExceeded(_));
     // The end record claims entries that are absent. It has 22 bytes: the counts at 8, the
     // directory's size at 12.
     let mut archive = zip(&[stored("a", b"x")]);
     let end = archive.len() - 22;
     archive[end + 8..end + 12].copy_from_slice(&[0xff; 4]);
-    assert!(matches!(unpacked(&archive).unwrap_err(), UnpackError::Damaged(_)));
+    assert_matches!(unpacked(&archive).unwrap_err(), UnpackError::Damaged(_));
     archive[end + 12..end + 16].copy_from_slice(&[0xff; 4]);
     assert!(unpacked(&archive).is_err());
 }

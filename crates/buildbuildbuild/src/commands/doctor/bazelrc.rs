@@ -3,11 +3,11 @@
 use std::{cmp::Reverse, path::Path};
 
 use bbb_client::{BazelOptions, read_bazelrc};
+use bbb_flags::{Settings, read_text};
 use bbb_textfile::BazelrcLine;
 use reqwest::Url;
 
 use super::finding::Check;
-use crate::flags::{Settings, read_text};
 
 /// The releases of Bazel that have chunking, but not the fix for
 /// <https://github.com/bazelbuild/bazel/issues/29544>.
@@ -139,7 +139,7 @@ fn check_credentials(check: &mut Check<'_>, options: &BazelOptions, settings: &S
     if options.last("credential_helper").is_some() {
         return;
     }
-    let sends = |flag: &str, valid: &[crate::flags::RequiredHeader]| {
+    let sends = |flag: &str, valid: &[bbb_flags::RequiredHeader]| {
         let mut sent = options.all(flag).iter().filter_map(|header| header.split_once('='));
         sent.any(|(name, value)| {
             valid.iter().any(|it| it.name.eq_ignore_ascii_case(name) && it.value == value)

@@ -8,6 +8,7 @@ use bbb_bucket::{
     inspection::{Inspection, inspect},
 };
 use bbb_distrust::EXEC_ROOT_SETTING;
+use bbb_flags::{BucketFlags, Settings};
 use bbb_html::format::duration;
 use bbb_platform::decimal::format_bytes;
 use bbb_sync::with_causes;
@@ -16,10 +17,7 @@ use super::{
     exec_root::ExecRootState,
     finding::{Check, Findings},
 };
-use crate::{
-    flags::{BucketFlags, Settings},
-    node::bucket_folder,
-};
+use crate::node::bucket_folder;
 
 const MAX_LATENCY: Duration = Duration::from_millis(100);
 const MIN_BYTES_PER_S: f64 = 10e6;

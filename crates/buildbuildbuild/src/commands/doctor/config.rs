@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use bbb_flags::{Flags, Settings, is_library_variable, read_bytes, variable_of};
 use bbb_platform::decimal::format_bytes;
 use bbb_textfile::{Assignment, SystemdVariable, assignments, decode, systemd_variables};
 
 use super::finding::Check;
-use crate::flags::{Flags, Settings, is_library_variable, read_bytes, variable_of};
 
 /// Where distributions keep the files that units name in `EnvironmentFile=`.
 const SERVICE_FOLDERS: [&str; 2] = ["/etc/default", "/etc/sysconfig"];
@@ -52,7 +52,7 @@ pub(super) fn check_cache_size(mut check: Check<'_>, settings: &Settings) {
         check.warning(
             format!("--cache_size is only {}", format_bytes(settings.cache_size_bytes)),
             "A build whose outputs do not fit loses them before it ends, and fails.",
-            crate::health::kinds::CACHE_TOO_SMALL.remedy,
+            bbb_health::kinds::CACHE_TOO_SMALL.remedy,
         );
     }
 }

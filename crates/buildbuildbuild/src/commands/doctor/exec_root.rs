@@ -4,10 +4,10 @@
 
 use bbb_disk::Disk;
 use bbb_distrust::{EXEC_ROOT_SETTING_NAME, ExecRootChoice};
+use bbb_flags::Settings;
 use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
 
 use super::finding::Check;
-use crate::flags::Settings;
 
 /// The facts about a bucket or `--cache_dir` that decide its exec root.
 #[derive(Clone, Copy)]

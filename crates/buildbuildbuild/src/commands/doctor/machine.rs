@@ -7,6 +7,7 @@ use std::{
     time::Instant,
 };
 
+use bbb_flags::{Settings, free_bytes};
 use bbb_platform::decimal::format_bytes;
 use bbb_sandbox::{Config, Enforced, LinuxSandbox, Mode, Sandbox as _, SandboxFeatures};
 use bbb_sync::with_causes;
@@ -15,7 +16,6 @@ use tempfile::TempDir;
 
 use super::{finding::Check, unit::Unit};
 use crate::{
-    flags::{Settings, free_bytes},
     node::summary::{FUSE_REMEDY, OOM_GROUP_REMEDY, sandbox_remedy},
     process::open_files,
     sandbox::{containers, namespaces::NamespaceRefusal},

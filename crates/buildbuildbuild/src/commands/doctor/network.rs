@@ -7,6 +7,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bbb_flags::{BucketFlags, ClusterFlags, Settings};
+use bbb_health::open_ports;
 use bbb_membership::{HostPort, NodeTls};
 use futures::future::join_all;
 use reqwest::header::DATE;
@@ -18,11 +20,7 @@ use super::{
     bucket::report_clock,
     finding::{Check, Findings},
 };
-use crate::{
-    flags::{BucketFlags, ClusterFlags, Settings},
-    health::open_ports,
-    node::{cluster_key, listener::bind_socket},
-};
+use crate::node::{cluster_key, listener::bind_socket};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most peers that are probed.
@@ -255,7 +253,7 @@ fn report_peer(
 
 /// Fetches `/cluster` from this machine, or from a peer that has proved to know the cluster's key.
 async fn fetch_cluster(settings: &Settings, address: &str) -> Option<ClusterResponse> {
-    bbb_crypto::install();
+    bbb_outbound::crypto::install();
     // The certificate for clients names the cluster, not each node's address, so it cannot be
     // verified here.
     let client = reqwest::Client::builder().no_proxy().tls_danger_accept_invalid_certs(true);

@@ -3,9 +3,11 @@
 use std::{os::unix::fs::PermissionsExt as _, path::Path, time::SystemTime};
 
 use bbb_access::{INVITE_COMMAND, PolicyFile};
+use bbb_flags::Settings;
+use bbb_health::open_ports;
 
 use super::finding::Check;
-use crate::{flags::Settings, health::open_ports, node::services};
+use crate::node::services;
 
 pub(super) fn check_tls(mut check: Check<'_>, settings: &Settings) {
     let Some(flags) = &settings.tls else { return };

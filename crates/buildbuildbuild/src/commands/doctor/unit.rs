@@ -9,12 +9,10 @@ use std::{
 };
 
 use bbb_bucket::BucketLocation;
+use bbb_deploy::init::{FILE_FLAGS, device_options};
+use bbb_flags::{Environment, Flags, Settings};
 
 use super::finding::Check;
-use crate::{
-    commands::init::{FILE_FLAGS, device_options},
-    flags::{Environment, Flags, Settings},
-};
 
 const NAME: &str = "buildbuildbuild.service";
 const EDIT_UNIT_ADVICE: &str = "Run `systemctl edit buildbuildbuild`, and add below [Service]:";

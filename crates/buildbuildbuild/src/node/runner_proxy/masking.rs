@@ -141,7 +141,8 @@ impl EventMasker {
 
     async fn write(&self, instance: &InstanceName, bytes: Vec<u8>) -> anyhow::Result<Digest> {
         let digest = Digest::of(Function::Sha256, &bytes);
-        let (id, hash) = (uuid::Uuid::new_v4(), digest.hex());
+        let id = uuid::Uuid::new_v4();
+        let hash = digest.hex();
         let name = format!("{instance}/uploads/{id}/blobs/{hash}/{}", bytes.len());
         let piece = |(index, data): (usize, &[u8])| WriteRequest {
             resource_name: name.trim_start_matches('/').to_owned(),

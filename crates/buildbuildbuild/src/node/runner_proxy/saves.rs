@@ -18,7 +18,8 @@ impl SaveEntries for CallerSaves {
     }
 
     async fn find(&self, key: &str) -> Result<Option<StoredSave>, String> {
-        let (key, paths) = (key.to_owned(), Vec::<String>::new());
+        let key = key.to_owned();
+        let paths = Vec::<String>::new();
         let request = RestoreRequest { key, fallbacks: Vec::new(), paths, is_of_worker: true };
         let found = self.0.post(TOOL, "restore", &request).await.map_err(message)?;
         let found: Option<RestoreResponse<Vec<String>>> =

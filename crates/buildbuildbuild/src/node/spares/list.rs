@@ -7,6 +7,7 @@ use bbb_digest::{Digest, Function, InstanceName};
 use bbb_grpc::execution::SavingCall;
 use bbb_lifecycle::TaskGroup;
 use bbb_scheduler::{SPARE, Snapshot};
+use bbb_sync::{unix_ms, wall_clock};
 use bbb_synced_list::{ListRules, ObjectFolder, SyncedList};
 use object_store::ObjectStore;
 use serde::{Deserialize, Serialize};
@@ -14,8 +15,6 @@ use tokio::{
     sync::mpsc,
     time::{Instant, timeout},
 };
-
-use crate::process::unix_ms;
 
 /// The folder of the objects.
 pub(in crate::node) const FOLDER: &str = "scheduler/spares-v1";
@@ -66,7 +65,8 @@ pub(super) struct SaveList {
 /// Starts the task that adds the calls which are sent to it.
 pub(super) fn spawn_writer(store: Arc<dyn ObjectStore>, tasks: &TaskGroup) -> ListWriter {
     let (sender, mut calls) = mpsc::channel(MAX_UNWRITTEN);
-    let (folder, stop) = (ObjectFolder(store), tasks.stop());
+    let folder = ObjectFolder(store);
+    let stop = tasks.stop();
     tasks.spawn("list of saves", async move {
         loop {
             let call = tokio::select! {
@@ -128,8 +128,8 @@ impl SaveList {
     }
 
     fn current(&self) -> Vec<(&String, &StoredCall)> {
-        let (mut seen, oldest_ms) =
-            (HashSet::new(), unix_ms().saturating_sub(MAX_AGE.as_millis() as u64));
+        let mut seen = HashSet::new();
+        let oldest_ms = unix_ms(wall_clock()).saturating_sub(MAX_AGE.as_millis() as u64);
         let latest_first = self.list.entries().iter().rev();
         let current =
             latest_first.filter(|(_, it)| it.saved_ms > oldest_ms && seen.insert(&it.series));
@@ -156,7 +156,7 @@ impl StoredCall {
             hash: action.hex().to_string(),
             size: action.size_bytes().cast_signed(),
             series: format!("{series:016x}"),
-            saved_ms: unix_ms(),
+            saved_ms: unix_ms(wall_clock()),
         }
     }
 

@@ -5,10 +5,10 @@
 
 use std::path::PathBuf;
 
+use bbb_flags::Settings;
 use bbb_sandbox::{Enforced, Enforcement, Mode, SandboxFeatures, StartError};
 use bbb_worker::{KeepExecRoots, StagingChoice};
 
-use crate::flags::Settings;
 use crate::sandbox::namespaces::NamespaceRefusal;
 
 /// The remedy where `memory.oom.group` is set.

@@ -7,10 +7,11 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use bbb_metrics::Scrape;
+use bbb_node_rpc::work::LocalWork;
 use bbb_scheduler::{Platform, QueueState, Snapshot, WorkerOffer};
 use bbb_tracker::pools;
 
-use crate::node::scheduler_handle::{LocalWork, pool_loads};
+use crate::node::pool_loads::pool_loads;
 
 /// Bounds label cardinality: only the pools with the longest queues are exported.
 const MAX_POOLS: usize = 50;

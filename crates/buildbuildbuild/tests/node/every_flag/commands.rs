@@ -8,7 +8,7 @@ use std::{
 };
 
 use bbb_digest::{Digest, Function};
-use buildbuildbuild::flags::Flags;
+use bbb_flags::Flags;
 use clap::CommandFactory as _;
 use tempfile::TempDir;
 

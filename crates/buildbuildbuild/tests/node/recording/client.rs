@@ -190,7 +190,7 @@ pub(super) async fn page_when(
     q: &str,
     is_ready: impl Fn(&Value) -> bool,
 ) -> Value {
-    bbb_crypto::install();
+    bbb_outbound::crypto::install();
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
     let url = format!(
         "http://{}{path}.json?{}",

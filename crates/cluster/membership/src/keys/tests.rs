@@ -1,5 +1,7 @@
 //! Tests of secret keys: the strength check, parsing from flags and files, and key derivation.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -89,7 +91,7 @@ fn rejects_weak_keys_and_suggests_a_command() {
         &repeated,
     ] {
         let error = weak.parse::<SecretKey>().expect_err(weak);
-        assert!(matches!(error, KeyError::Weak { .. }), "{weak}: {error}");
+        assert_matches!(error, KeyError::Weak { .. }, "{weak}: {error}");
         let text = error.to_string();
         assert!(text.contains("openssl rand -base64 32"), "{text}");
         assert!(!text.contains(weak), "{text}");

@@ -4,6 +4,7 @@
 //! `ReplayFilter::admit` takes the sender's boot id, its packet counter and the time of sealing in
 //! milliseconds.
 
+use std::assert_matches;
 use std::collections::HashSet;
 
 use proptest::prelude::*;
@@ -23,7 +24,7 @@ fn ring(name: &str, keys: &[&str]) -> KeyRing {
 }
 
 fn now() -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(1_800_000_000)
+    SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)
 }
 
 /// Seals a packet with one ring and opens it with another.
@@ -91,7 +92,10 @@ fn tolerates_limited_clock_skew() {
         assert_eq!(refusal, UnsealError::Early { by: minutes(3) });
         assert!(refusal.to_string().contains("180 s: set the clocks"), "{refusal}");
     }
-    assert!(matches!(opened(SealPurpose::Gossip, UNIX_EPOCH), Err(UnsealError::Late { .. })));
+    assert_matches!(
+        opened(SealPurpose::Gossip, SystemTime::UNIX_EPOCH),
+        Err(UnsealError::Late { .. })
+    );
 }
 
 #[test]

@@ -157,7 +157,7 @@ async fn other_keys_and_cluster_names_are_refused_with_advice() {
 fn leaf(ring: &KeyRing, after: Duration) -> Arc<CertifiedKey> {
     let clock = Clock::new();
     clock.set(after);
-    let provider = Arc::new(bbb_crypto::provider());
+    let provider = Arc::new(bbb_outbound::crypto::provider());
     let authority = Authority::derive(&ring.roots()[0]).unwrap();
     let leaf_resolver = LeafResolver::new(authority, Arc::new(clock), provider).unwrap();
     ResolvesClientCert::resolve(&leaf_resolver, &[], &[]).unwrap()
@@ -167,7 +167,7 @@ fn self_signed() -> Arc<CertifiedKey> {
     let rcgen::CertifiedKey { cert, signing_key } =
         rcgen::generate_simple_self_signed([NODE_NAME.to_owned()]).unwrap();
     let secret = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(signing_key.serialize_der()));
-    let provider = bbb_crypto::provider();
+    let provider = bbb_outbound::crypto::provider();
     Arc::new(CertifiedKey::from_der(vec![cert.der().clone()], secret, &provider).unwrap())
 }
 
@@ -316,7 +316,7 @@ async fn certificates_are_renewed_after_half_their_lifetime() {
 #[tokio::test]
 async fn nothing_older_than_tls_1_3() {
     let node = tls(&ring(&[A]));
-    let provider = Arc::new(bbb_crypto::provider());
+    let provider = Arc::new(bbb_outbound::crypto::provider());
     let mut roots = RootCertStore::empty();
     roots.add(Authority::derive(&ring(&[A]).roots()[0]).unwrap().certificate).unwrap();
     let mut old = ClientConfig::builder_with_details(provider, Arc::new(Clock::new()))

@@ -85,7 +85,9 @@ impl Meeting {
     /// Records a node's answer to the introduction that began at `asked`.
     pub(crate) fn record(&self, node: &MemberId, asked: Instant, response: &IntroduceResponse) {
         self.0.send_modify(|state| {
-            if let Some(progress) = state.progress.as_mut().filter(|it| it.began <= asked) {
+            if let Some(progress) =
+                state.progress.as_mut().filter(|progress| progress.began <= asked)
+            {
                 progress.met.insert(node.name.to_string());
                 progress.named.extend(response.known_nodes.iter().cloned());
                 progress.has_all_names |= !response.is_meeting && !response.known_nodes.is_empty();
@@ -98,7 +100,8 @@ impl Meeting {
     pub(crate) fn has_met_all(&self, view: &ClusterView, sees_all_listed: bool) -> bool {
         let state = self.0.borrow();
         let Some(Progress { met, named, has_all_names, .. }) = &state.progress else { return true };
-        let members: BTreeSet<&str> = view.members().iter().map(|it| &*it.id.name).collect();
+        let members: BTreeSet<&str> =
+            view.members().iter().map(|member| &*member.id.name).collect();
         (*has_all_names || sees_all_listed)
             && named.iter().all(|name| members.contains(name.as_str()))
             && view.others().all(|member| met.contains(&*member.id.name))

@@ -15,9 +15,12 @@ pub(super) fn ranked(
     // Nodes with the same candidates become neighbours, and so begin at different ones.
     members.sort_by_key(|member| (member.properties.is_preemptible, &member.properties.zone));
     let position = members.iter().position(|member| member.id == *view.me()).unwrap_or(0);
-    members.retain(|it| it.id != *view.me() && !it.properties.is_leaving && is_writer(&it.id));
+    members.retain(|member| {
+        member.id != *view.me() && !member.properties.is_leaving && is_writer(&member.id)
+    });
     let zone = &view.own().properties.zone;
-    let risk = |it: &Member| (it.properties.is_preemptible, it.properties.zone == *zone);
+    let risk =
+        |member: &Member| (member.properties.is_preemptible, member.properties.zone == *zone);
     members.sort_by_key(|member| risk(member));
     for equals in members.chunk_by_mut(|one, other| risk(one) == risk(other)) {
         equals.rotate_left(position % equals.len());
@@ -35,7 +38,8 @@ mod tests {
     fn member(name: &str) -> Member {
         let address = ([127, 0, 0, 1], 1).into();
         let id = MemberId { name: name.into(), generation: 1, gossip: address, port: address };
-        let (zone, is_preemptible) = (name[..1].into(), name.ends_with('!'));
+        let zone = name[..1].into();
+        let is_preemptible = name.ends_with('!');
         Member { id, properties: MemberProperties { zone, is_preemptible, ..Default::default() } }
     }
 

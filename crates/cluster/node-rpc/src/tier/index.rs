@@ -1,4 +1,5 @@
-//! The bucket's index as a member uses it: catching up also covers pending write-backs.
+//! The bucket's index as a member uses it. Before a blob is reported missing, the member also asks
+//! the nodes that may hold that blob as a pending write-back.
 
 use std::sync::Arc;
 
@@ -27,7 +28,9 @@ struct MemberIndex {
 #[dyn_async]
 #[deny(clippy::missing_trait_methods)]
 impl BucketIndex for MemberIndex {
-    /// A writer whose link to this node is cut cannot say that an announcement was lost.
+    /// Each writer announces its pending blobs, and this node keeps a mirror of those lists. If an
+    /// announcement is lost while the writer cannot reach this node, the mirror still looks
+    /// complete. So the writers themselves are asked about the `missing` blobs.
     async fn catch_up(&self, instance: &InstanceName, missing: &[Digest]) -> Result<()> {
         self.tier.writers.check_mirrors(&self.tier.current_view(), instance, missing).await;
         self.bucket.catch_up(instance, missing).await

@@ -5,6 +5,7 @@
 //! until `may_end` is set. `start_worker` takes a node and its number of slots.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex},
@@ -400,7 +401,7 @@ async fn operations_are_cancelled_forgotten_and_listed_through_any_node() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     cluster.dispatch("c").cancel(id).await.unwrap();
-    assert!(matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_))));
+    assert_matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_)));
     drop(cluster.dispatch("c").find(id).await.unwrap().expect("it is known"));
     cluster.dispatch("c").forget(id).await.unwrap();
     while listed().await > 0 {
@@ -446,6 +447,6 @@ async fn unwatched_operation_is_cancelled() {
     // Longer than the 60 s for which an operation continues without watchers.
     tokio::time::sleep(Duration::from_secs(70)).await;
     let mut watch = cluster.dispatch("a").find(id).await.unwrap().expect("its end is known");
-    assert!(matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_))));
+    assert_matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_)));
     assert_eq!(cluster.dispatch("b").counts().await.unwrap(), OperationCounts::default());
 }

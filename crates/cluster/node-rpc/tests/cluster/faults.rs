@@ -9,6 +9,7 @@
 //! the production timeouts, and `Rig::of` longer ones. `stepped_over` counts the calls that skipped
 //! a peer because its circuit breaker was open.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bbb_store::{Error, ReadOptions, conformance};
@@ -147,9 +148,9 @@ async fn bucket_outage_serves_cached_blobs_and_reports_no_misses() {
         cas.find_missing(std::slice::from_ref(&in_bucket.0)),
         results.get(in_bucket.0)
     );
-    assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
-    assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
-    assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
+    assert_matches!(got, Err(Error::Unavailable { .. }));
+    assert_matches!(missing, Err(Error::Unavailable { .. }));
+    assert_matches!(result, Err(Error::Unavailable { .. }));
     // The owner timed out because of its bucket, but still serves its disk.
     rig.node("a").read(&on_peer).await;
     rig.node("c").read(&on_peer).await;
@@ -222,5 +223,5 @@ async fn read_after_write_succeeds_despite_an_earlier_read_in_flight() {
         assert!(conformance::read_all(read).await.unwrap() == blob.1);
     };
     let (early, ()) = tokio::join!(early, late);
-    assert!(matches!(early, Err(Error::Missing(_)) | Ok(_)), "{early:?}");
+    assert_matches!(early, Err(Error::Missing(_)) | Ok(_));
 }

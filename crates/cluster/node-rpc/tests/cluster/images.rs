@@ -1,6 +1,6 @@
 //! Pulls of container images at the nodes that own their repositories, from a registry on loopback.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bbb_assets::{FetchPolicy, OriginClient};
 use bbb_bucket::Bucket;
@@ -220,9 +220,6 @@ async fn the_callers_policy_applies_although_the_owner_has_none() {
     for (caller, expected) in [(digests, "--require_image_digests"), (small, "limit of 4")] {
         let rig = pair(caller, Some(settings(&server)), patient()).await;
         let refused = rig.node("caller").images.resolve(&pull(&server)).await;
-        assert!(
-            matches!(&refused, Err(PullError::Refused(why)) if why.contains(expected)),
-            "{refused:?}"
-        );
+        assert_matches!(&refused, Err(PullError::Refused(why)) if why.contains(expected));
     }
 }

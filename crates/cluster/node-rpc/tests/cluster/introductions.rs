@@ -1,5 +1,6 @@
 //! Which nodes the introduction handshake accepts.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 
 use bbb_membership::{Introduce as _, IntroduceError, MemberProperties, SMALL_CLUSTER_PAUSE};
@@ -57,6 +58,6 @@ async fn dead_or_replaced_node_is_unreachable_rather_than_refused() {
         c.member.id.clone()
     }] {
         let answer = a.introductions.introduce(&a.member, to, SMALL_CLUSTER_PAUSE).await;
-        assert!(matches!(answer, Err(IntroduceError::Unreachable(_))), "{answer:?}");
+        assert_matches!(answer, Err(IntroduceError::Unreachable(_)));
     }
 }

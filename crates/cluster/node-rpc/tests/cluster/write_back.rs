@@ -11,6 +11,7 @@ mod copies;
 mod zones;
 
 use std::{
+    assert_matches,
     pin::pin,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -83,7 +84,7 @@ async fn assert_serves(node: &Node, blobs: &[(Digest, Bytes)]) {
     for (digest, _) in blobs {
         files.pin(*digest, false).await.unwrap();
     }
-    assert!(matches!(node.cas().get(absent, ReadOptions::ALL).await, Err(Error::Missing(_))));
+    assert_matches!(node.cas().get(absent, ReadOptions::ALL).await, Err(Error::Missing(_)));
 }
 
 /// Bazel repeats an `Execute` with missing inputs without a pause, so its build would fail.
@@ -136,7 +137,7 @@ async fn a_node_that_has_not_found_the_listed_nodes_shares_blobs_through_the_buc
     let [a, isolated] = ["a", "isolated"].map(|name| rig.node(name));
     let [theirs, own] = [blob(100), blob(101)];
     write(a, &theirs).await;
-    assert!(matches!(isolated.cas().get(theirs.0, ReadOptions::ALL).await, Err(Error::Missing(_))));
+    assert_matches!(isolated.cas().get(theirs.0, ReadOptions::ALL).await, Err(Error::Missing(_)));
 
     isolated.listed.set(NAMES.len());
     a.faulty.set(Faults::default());
@@ -310,11 +311,11 @@ async fn dead_writer_makes_only_reads_of_absent_blobs_fail_until_it_has_left() {
     rig.meet();
     rig.kill("a");
     let read = b.cas().get(pending.0, ReadOptions::ALL).await;
-    assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+    assert_matches!(read, Err(Error::Unavailable { .. }));
     assert_eq!(exit_code(b, pending.0).await, None);
     b.read(&rig.stored(&["b"], 100).await).await;
     rig.see("b", &["c"]);
-    assert!(matches!(b.cas().get(pending.0, ReadOptions::ALL).await, Err(Error::Missing(_))));
+    assert_matches!(b.cas().get(pending.0, ReadOptions::ALL).await, Err(Error::Missing(_)));
     assert_eq!(b.cas().find_missing(&[pending.0]).await.unwrap(), [pending.0]);
 }
 
@@ -333,5 +334,5 @@ async fn leaving_writer_writes_through() {
         }
     };
     let error = timeout(Duration::from_secs(30), is_refused).await.unwrap();
-    assert!(matches!(error, Error::Full { .. }), "{error}");
+    assert_matches!(error, Error::Full { .. }, "{error}");
 }

@@ -7,6 +7,7 @@ mod hostile;
 mod repository;
 
 use std::{
+    assert_matches,
     sync::atomic::{AtomicUsize, Ordering},
     time::{Duration, Instant, SystemTime},
 };
@@ -193,7 +194,7 @@ async fn invalid_revision_is_rejected_without_a_request() {
         &[("vcs.branch", "main"), ("checksum.sri", &sri)],
     ] {
         let failed = fetch(&rig, &server.url("/it.git"), pairs).await;
-        assert!(matches!(failed, Err(FetchError::Invalid(_))), "{failed:?}");
+        assert_matches!(failed, Err(FetchError::Invalid(_)));
     }
     assert_eq!(server.requests().len(), 0);
 }
@@ -330,10 +331,7 @@ async fn git_is_killed_on_timeout() {
     };
     let (ended, ()) = tokio::join!(rig.assets.fetch(fetch, SystemTime::now()), started);
     let error = ended.unwrap_err();
-    assert!(
-        matches!(error, FetchError::Upstream { status: FetchStatus::TimedOut, .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, FetchError::Upstream { status: FetchStatus::TimedOut, .. });
     wait_for_cleanup(&rig).await;
 }
 

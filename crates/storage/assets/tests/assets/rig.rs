@@ -183,7 +183,7 @@ impl Rig {
         roots: rustls::RootCertStore,
         configure: impl FnOnce(OriginClient) -> OriginClient,
     ) -> Self {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

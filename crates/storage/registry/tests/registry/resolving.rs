@@ -1,5 +1,6 @@
 //! From a reference to an image.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bbb_registry::{ANY_ARCHITECTURE, Image, ImageRequest, ImageSource as _, PullError, Settings};
@@ -135,7 +136,7 @@ async fn unusable_images_are_refused_with_the_cause() {
         assert_refused(source.resolve(&pull(server.reference(suffix))).await, expected);
     }
     let invalid = source.resolve(&pull("debian:12".into())).await.unwrap_err();
-    assert!(matches!(&invalid, PullError::Invalid(why) if why.ends_with("begin with docker://")));
+    assert_matches!(&invalid, PullError::Invalid(why) if why.ends_with("begin with docker://"));
     assert_eq!(rig.stored_records(), "");
 }
 

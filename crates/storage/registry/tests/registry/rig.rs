@@ -64,7 +64,7 @@ impl Rig {
     }
 
     pub(crate) fn start_allowing(&self, allow: &[&str], settings: Settings) -> Registries {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -60,7 +60,7 @@ impl Authority {
 
     /// A server configuration that requires client certificates from this authority.
     pub(crate) fn server(&self, leaf: &Leaf, protocol: &[u8]) -> Arc<ServerConfig> {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(self.roots(), Arc::clone(&provider));
         let builder = ServerConfig::builder_with_provider(provider);
@@ -73,7 +73,7 @@ impl Authority {
 
     /// A client that trusts this authority.
     pub(crate) fn client(&self, leaf: Option<&Leaf>, protocols: &[&[u8]]) -> Arc<ClientConfig> {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let builder = ClientConfig::builder_with_provider(provider);
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let builder = builder.with_root_certificates(self.roots());

@@ -1,6 +1,8 @@
 //! What the right `work` opens. These tests speak the protocol by hand, as a worker that has been
 //! taken over would.
 
+use std::assert_matches;
+
 use bbb_reapi::{
     TICKET_HEADER,
     proto::{
@@ -258,10 +260,7 @@ async fn a_ticket_opens_no_result_no_tree_no_execution_and_no_other_image() {
     ];
     assert_eq!(codes, [Code::PermissionDenied; 5]);
     let answer = stream.ask_for_image(&leased).await;
-    assert!(
-        matches!(&answer, Answer::Refused(why) if why.contains("only the action's image")),
-        "{answer:?}"
-    );
+    assert_matches!(&answer, Answer::Refused(why) if why.contains("only the action's image"));
 }
 
 #[tokio::test]
@@ -294,7 +293,7 @@ async fn an_image_that_resolves_after_the_revocation_of_its_lease_brings_no_tick
     assert_eq!(stream.revocation().await, leased.lease);
     drop(hold);
     let (answer, tickets) = stream.answer().await;
-    assert!(matches!(answer, Answer::Image(_)), "{answer:?}");
+    assert_matches!(answer, Answer::Image(_));
     assert_eq!(tickets, []);
 }
 
@@ -313,7 +312,7 @@ async fn only_a_lease_in_force_takes_a_result_and_the_node_says_who_made_it() {
     let mut thief = Stream::open(&node, &two, stolen).await.unwrap();
     assert_eq!(thief.known, 0);
     thief.finish(leased.lease, None);
-    assert!(matches!(thief.ask_for_image(&leased).await, Answer::Failed(_)));
+    assert_matches!(thief.ask_for_image(&leased).await, Answer::Failed(_));
     assert_eq!(node.read_result("", key.clone()).await, Code::NotFound);
 
     // A result whose output is not stored fails the attempt, which ends its lease.

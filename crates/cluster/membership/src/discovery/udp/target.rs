@@ -99,6 +99,8 @@ impl fmt::Display for UdpTarget {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn list(text: &str) -> Vec<String> {
@@ -132,7 +134,7 @@ mod tests {
             "10.0.0.255 :9876",
         ] {
             let error = UdpTarget::parse_list(text).unwrap_err();
-            assert!(matches!(error, UdpTargetError::NotAddressPort(_)), "{text}: {error}");
+            assert_matches!(error, UdpTargetError::NotAddressPort(_), "{text}: {error}");
         }
         let error = UdpTarget::parse_list("[fd00::1]:9876").unwrap_err();
         assert!(error.to_string().contains("--join"), "{error}");

@@ -10,6 +10,8 @@
 //! *looked up*, at the scheduler and at the other nodes. One that another node hands over with its
 //! submission is *adopted*.
 
+use std::assert_matches;
+
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_scheduler::{End, InlineBlobs, Progress, SubmissionKind};
 
@@ -334,7 +336,7 @@ fn an_operation_whose_worker_is_gone_is_resubmitted_as_a_retry() {
     report_state(&mut table, 1, A, &executing(A, "gone", 1));
     table.connected(at(2));
     let message = table.next_message(|_| false);
-    assert!(matches!(&message, Some(ToScheduler::Submit(work)) if work.is_retry), "{message:?}");
+    assert_matches!(&message, Some(ToScheduler::Submit(work)) if work.is_retry);
 }
 
 #[test]

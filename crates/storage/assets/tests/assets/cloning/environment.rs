@@ -70,7 +70,7 @@ async fn fetch_with_variables(
 /// Starts a TLS terminator for `server`. Returns its port and PEM certificate.
 async fn tls_terminator(server: &Server, name: &str) -> (u16, String) {
     let issued = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
-    let provider = Arc::new(bbb_crypto::provider());
+    let provider = Arc::new(bbb_outbound::crypto::provider());
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
