@@ -31,8 +31,10 @@ use tokio::{
 
 use crate::{
     OnBuild,
-    call::{BusyRunner, Call, ResultSender},
+    busy_runner::BusyRunner,
+    call::{Call, ResultSender},
     pool::BusyEntry,
+    runner::Runner,
 };
 
 /// How long a command may take to end after SIGINT. Then its whole runner is killed.
@@ -69,23 +71,28 @@ pub(crate) enum NoEnd {
 impl Call {
     pub(crate) async fn run_command(
         &self,
-        (entry, busy): (&mut BusyEntry, &mut BusyRunner),
+        (entry, busy): (&mut BusyEntry<Runner>, &mut BusyRunner),
         sender: &mut ResultSender,
     ) -> Result<CommandEnd, NoEnd> {
-        let (sandbox, monitored) = (&mut busy.runner.sandbox, &mut busy.monitored);
-        let (update_state, secrets) = (entry.state_updater(), &entry.secret_values);
+        let sandbox = &mut busy.runner.sandbox;
+        let monitored = &mut busy.monitored;
+        let update_state = entry.state_updater();
+        let secrets = &entry.secret_values;
         let update_build = entry.state_updater();
-        let on_build: OnBuild = Arc::new(move |id| update_build(&|it| it.invocation = id.clone()));
+        let on_build: OnBuild =
+            Arc::new(move |id| update_build(&|build| build.invocation = id.clone()));
         // The command's access to the cluster ends when these are dropped.
         let mut connections = FuturesUnordered::new();
         let mut monitored_logs =
             self.runners.worker.disk_monitor.begin(&self.prepared.folder, None);
         let mut measurements = time::interval_at(Instant::now() + MEASURE_EVERY, MEASURE_EVERY);
-        let (stdin, feeding) = self.stdin().map_err(|it| Error::fault("make a pipe", it))?;
+        let (stdin, feeding) = self.stdin().map_err(|error| Error::fault("make a pipe", error))?;
         let mut feeding = pin!(feeding.fuse());
         let started = SystemTime::now();
         let mut deadline = Instant::now() + self.prepared.timeout();
-        let (mut is_interrupted, mut timed_out, mut own_failure) = (false, false, None);
+        let mut is_interrupted = false;
+        let mut timed_out = false;
+        let mut own_failure = None;
         sandbox.session.start(&self.request(secrets), stdin).await?;
         let ended: Result<Status, String> = loop {
             // Git waits on its connection until it is interrupted.
@@ -104,7 +111,7 @@ impl Call {
                 _ = measurements.tick() => {
                     let measuring = async { Ok(sandbox.session.control().measure().await) };
                     let sample = within("measuring a runner", SANDBOX_GRACE, measuring).await??;
-                    update_state(&|it| it.memory_bytes = sample.resident_bytes);
+                    update_state(&|state| state.memory_bytes = sample.resident_bytes);
                     continue;
                 }
                 excess = monitored.exceeded() => break Err(with_remedy(excess)),

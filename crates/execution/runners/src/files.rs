@@ -20,17 +20,18 @@ use std::{
     io::{self, Write},
     os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bbb_digest::Digest;
 use bbb_platform::run::HOME;
 use bbb_sandbox_api::{OpenFolders, User};
-use bbb_store::Subtree;
+use bbb_store::{Cas, ReadOptions, Subtree};
 use bbb_worker::{
     parts::{FolderPart, SharedFolder},
     untrusted::open_folder,
 };
+use futures::TryStreamExt as _;
 
 use self::{
     bundles::Bundles,
@@ -166,4 +167,36 @@ impl RunnerFiles {
 
 pub(crate) fn os_str(name: &CStr) -> &OsStr {
     OsStr::from_bytes(name.to_bytes())
+}
+
+/// How long it takes until the clock shows a later second than `time`; at most a second.
+pub(crate) fn rest_of_second(time: SystemTime) -> Duration {
+    let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
+    match since_epoch(time).zip(since_epoch(SystemTime::now())) {
+        Some((then, now)) if then.as_secs() == now.as_secs() => {
+            Duration::from_secs(now.as_secs() + 1) - now
+        }
+        _ => Duration::ZERO,
+    }
+}
+
+pub(crate) async fn copy_blob(
+    cas: &dyn Cas,
+    digest: Digest,
+    file: &mut dyn Write,
+) -> io::Result<()> {
+    if digest.is_empty() {
+        return Ok(());
+    }
+    let blob = cas.get(digest, ReadOptions::ALL).await.map_err(io::Error::other)?;
+    let mut pieces = blob.into_stream();
+    let mut written_bytes = 0;
+    while let Some(piece) = pieces.try_next().await.map_err(io::Error::other)? {
+        file.write_all(&piece)?;
+        written_bytes += piece.len() as u64;
+    }
+    if written_bytes != digest.size_bytes() {
+        return Err(io::Error::other(format!("got {written_bytes} bytes of {digest}")));
+    }
+    Ok(())
 }

@@ -11,16 +11,19 @@
 //!
 //! The crate needs the sandbox of Linux. It knows no RPC, and no rule of persistent workers.
 
+mod busy_runner;
 mod call;
 mod command;
 mod files;
 mod internet;
 mod kept;
+mod lineage;
 mod origin;
 mod pool;
 mod runner;
 mod sandbox;
 mod saves;
+mod serving;
 mod spare;
 
 use std::{
@@ -99,7 +102,7 @@ pub struct Runners {
     store: Arc<dyn ExternalEntries>,
     proxy: Arc<dyn ClusterProxy>,
     tasks: TaskGroup,
-    pool: Arc<Pool>,
+    pool: Arc<Pool<Runner>>,
     /// Each upload of a save holds a clone.
     uploads: Arc<()>,
     /// The latest saves whose warm commands have failed here, each with the reason.
@@ -138,7 +141,8 @@ impl Runners {
         worker.idle_memory.add(&pool);
         let (tasks, (uploads, warm_failures)) = (tasks.clone(), Default::default());
         let runners = Arc::new(Self { worker, store, proxy, tasks, pool, uploads, warm_failures });
-        let (this, stop) = (Arc::clone(&runners), runners.tasks.stop());
+        let this = Arc::clone(&runners);
+        let stop = runners.tasks.stop();
         runners.tasks.spawn("runners", async move {
             let work = async {
                 tokio::join!(
@@ -203,7 +207,7 @@ impl Runners {
             let check = async |token: String| {
                 let answer = time::timeout(CHECK_CALLERS_EVERY, self.proxy.is_revoked(&token));
                 if answer.await == Ok(true) {
-                    self.pool.end_those_of(|it| it == token);
+                    self.pool.end_those_of(|other| other == token);
                 }
             };
             join_all(self.pool.tokens().into_iter().map(check)).await;

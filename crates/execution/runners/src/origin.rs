@@ -3,22 +3,22 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
-use bbb_platform::run::CallOptions;
 use bbb_sandbox_api::Network;
 use bbb_sync::{lock, with_causes};
 use bbb_worker::{Error, parts::within};
 
 use crate::{
-    call::{BusyRunner, Call},
+    busy_runner::{BusyRunner, Source},
+    call::Call,
     files::Turn,
     kept::KeptPaths,
+    lineage::Lineage,
     pool::{BusyEntry, Found, Loss},
     runner::Runner,
-    saves::{Save, now_ms},
+    saves::Save,
 };
 
 /// After this, a job starts without its save. The worker keeps the files that it has fetched.
@@ -27,65 +27,12 @@ const RESTORE_WAIT: Duration = Duration::from_secs(120);
 /// How many kept paths of a save a line names.
 const MAX_NAMED_PATHS: usize = 5;
 
-/// Who has had a call's runner before.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
-    OwnJob,
-    /// Another job, or the call that has prepared it as a spare.
-    Another,
-    New,
-}
-
-/// What a runner's inherited files descend from.
-#[derive(Default)]
-pub(crate) struct Lineage {
-    /// When its first ancestor started from nothing, in Unix milliseconds. That also names it.
-    pub(crate) begun_ms: u64,
-    /// Whether a save has had this lineage.
-    pub(crate) is_stored: Arc<AtomicBool>,
-    /// Set while the runner is a spare.
-    pub(crate) spare_of: Option<Save>,
-    /// The [`Call::tools_epoch`] in which that spare was prepared.
-    pub(crate) spare_epoch: Option<u64>,
-    /// What the calls of its job have named with `--keep`.
-    pub(crate) kept_paths: Vec<String>,
-    /// Whether a call has asked to save it.
-    is_for_saving: bool,
-    has_failed_call: bool,
-    pub(crate) has_failed_call_of_other_job: bool,
-}
-
-impl Lineage {
-    pub(crate) fn of_cold_start() -> Self {
-        Self { begun_ms: now_ms(), ..Self::default() }
-    }
-
-    pub(crate) fn of_save(save: &Save) -> Self {
-        let is_stored = Arc::new(true.into());
-        Self { begun_ms: save.description.begun_ms, is_stored, ..Self::default() }
-    }
-
-    pub(crate) fn note_call(&mut self, options: &CallOptions, has_passed: bool) {
-        self.kept_paths.extend(options.kept_paths.iter().cloned());
-        self.kept_paths.sort();
-        self.kept_paths.dedup();
-        self.is_for_saving |= options.saves;
-        self.has_failed_call |= !has_passed;
-    }
-
-    fn pass_to_next_job(&mut self) {
-        self.spare_of = None;
-        self.kept_paths.clear();
-        self.has_failed_call_of_other_job = self.has_failed_call;
-    }
-}
-
 impl Call {
     /// A runner that has the call's files: the one that was found if that works, or else a new one.
     /// Tells the caller which.
     pub(crate) async fn updated_runner(
         &self,
-        entry: &BusyEntry,
+        entry: &BusyEntry<Runner>,
         found: Found<Runner>,
     ) -> Result<BusyRunner, Error> {
         self.accept_loss(entry.loss)?;
@@ -175,7 +122,9 @@ impl Call {
             return Err("because of --fresh".into());
         }
         let save = self.save_to_start_from().await?;
-        let (key, age, worker) = (&save.key, save.age_text(), &self.runners.worker.settings.worker);
+        let key = &save.key;
+        let age = save.age_text();
+        let worker = &self.runners.worker.settings.worker;
         let mut spare = None;
         if let Some(runner) = self.take_spare(&save) {
             spare = self.warm_runner(runner, Source::Another).await;
@@ -194,12 +143,14 @@ impl Call {
             self.options.kept_paths.iter().any(|named| Path::new(path).starts_with(named))
         };
         let unnamed = save.description.kept_paths.iter().filter(|path| !is_named(path));
-        let flags = Vec::from_iter(unnamed.take(MAX_NAMED_PATHS).map(|it| format!("--keep={it}")));
+        let flags =
+            Vec::from_iter(unnamed.take(MAX_NAMED_PATHS).map(|path| format!("--keep={path}")));
         if !flags.is_empty() {
             line += &format!(" (more comes with {})", flags.join(" "));
         }
         if busy.source == Source::New
-            && let Some((_, why)) = lock(&self.runners.warm_failures).iter().find(|it| it.0 == save)
+            && let Some((_, why)) =
+                lock(&self.runners.warm_failures).iter().find(|failure| failure.0 == save)
         {
             line += &format!(" (its --warm has failed here: {why})");
         }
@@ -222,7 +173,8 @@ impl Call {
     }
 
     fn watch(&self, runner: Runner, source: Source) -> BusyRunner {
-        let (monitor, space) = (&self.runners.worker.disk_monitor, &runner.space);
+        let monitor = &self.runners.worker.disk_monitor;
+        let space = &runner.space;
         let monitored = monitor.begin_beyond(&space.folder, space.counted_bytes());
         BusyRunner { runner, monitored, source }
     }
@@ -232,7 +184,9 @@ impl Call {
         let mut files = restored.iter().filter(|path| path.iter().all(|name| name != ".git"));
         let Some(first) = files.next() else { return Ok(()) };
         let mut line = format!("undid an earlier command's change of ~/{}", first.display());
-        line.extend(Some(files.count()).filter(|it| *it > 0).map(|it| format!(" and {it} more")));
+        line.extend(
+            Some(files.count()).filter(|more| *more > 0).map(|more| format!(" and {more} more")),
+        );
         self.say(&line)
     }
 }

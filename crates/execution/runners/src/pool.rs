@@ -18,14 +18,12 @@ use bbb_platform::run::CallOptions;
 use bbb_reapi::status::Code;
 use bbb_sandbox_api::{Network, User};
 use bbb_scheduler::{CallGrant, MAX_IDLE_RUNNERS, MAX_RUNNERS, Owner, RunnerState};
-use bbb_sync::lock;
+use bbb_sync::{lock, unix_ms, wall_clock};
 use bbb_worker::{
     Error,
     parts::{IdlePool, Need, PoolUsage, Worth},
 };
 use tokio::{sync::oneshot, time::Instant};
-
-use crate::{runner::Runner, saves::now_ms};
 
 /// An idle runner ends after this long, as an idle Bazel server does.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
@@ -40,7 +38,7 @@ const MAX_SECRETS: usize = 1024;
 pub(crate) type SecretSet = BTreeSet<(String, String)>;
 
 /// `R` is another type only in tests.
-pub(crate) struct Pool<R = Runner> {
+pub(crate) struct Pool<R> {
     /// In the order in which their latest calls began.
     entries: Mutex<Vec<Entry<R>>>,
     last_id: AtomicU64,
@@ -114,7 +112,7 @@ struct Claim {
 }
 
 /// A call's entry in the pool. Dropping it removes the entry, unless its runner is back.
-pub(crate) struct BusyEntry<R = Runner> {
+pub(crate) struct BusyEntry<R> {
     pool: Arc<Pool<R>>,
     id: u64,
     /// The values of all secrets that the runner has had.
@@ -133,8 +131,10 @@ impl<R> Pool<R> {
     }
 
     pub(crate) fn states(&self) -> Vec<RunnerState> {
-        let state =
-            |it: &Entry<R>| RunnerState { is_held: it.is_held(self.hold), ..it.state.clone() };
+        let state = |entry: &Entry<R>| RunnerState {
+            is_held: entry.is_held(self.hold),
+            ..entry.state.clone()
+        };
         lock(&self.entries).iter().map(state).collect()
     }
 
@@ -176,7 +176,8 @@ impl<R> Pool<R> {
             entry.leave_job();
         }
         let secret_values = entry.secrets.iter().map(|(_, value)| value.clone()).collect();
-        let (pool, is_outdated) = (Arc::clone(self), entry.key != wanted.key);
+        let pool = Arc::clone(self);
+        let is_outdated = entry.key != wanted.key;
         entries.push(entry);
         Ok((BusyEntry { pool, id, secret_values, loss, is_outdated, revoked }, found))
     }
@@ -214,7 +215,11 @@ impl<R> Pool<R> {
     /// The tokens of the runners with this network.
     pub(crate) fn tokens_with(&self, network: Network) -> Vec<String> {
         let entries = lock(&self.entries);
-        entries.iter().filter(|it| it.key.network == network).map(|it| it.token.clone()).collect()
+        entries
+            .iter()
+            .filter(|entry| entry.key.network == network)
+            .map(|entry| entry.token.clone())
+            .collect()
     }
 
     /// Ends the runners whose token `is_meant` accepts, also in the middle of a call.
@@ -225,7 +230,8 @@ impl<R> Pool<R> {
     /// Ends the idle runners that have expired, and those above the limits on their number.
     pub(crate) fn trim(&self) {
         let mut entries = lock(&self.entries);
-        entries.retain(|it| it.idle.as_ref().is_none_or(|(_, at)| at.elapsed() < IDLE_TIMEOUT));
+        entries
+            .retain(|entry| entry.idle.as_ref().is_none_or(|(_, at)| at.elapsed() < IDLE_TIMEOUT));
         loop {
             let idle = entries.iter().filter_map(|entry| entry.worth(self.hold));
             let free_count = idle.clone().filter(|worth| worth.need != Need::Held).count();
@@ -280,16 +286,17 @@ impl<R> Entry<R> {
             job_calls: 1,
             is_of_ci: options.is_of_ci,
             is_busy: true,
-            called_ms: now_ms(),
+            called_ms: unix_ms(wall_clock()),
             ..wanted.state.clone()
         };
         let claim = Claim {
             job: options.job.clone(),
-            checkout: Some(grant.checkout.clone()).filter(|it| !it.is_empty()),
+            checkout: Some(grant.checkout.clone()).filter(|checkout| !checkout.is_empty()),
             calls: [wanted.id.to_owned()].into(),
         };
-        let (key, token, secrets) =
-            (wanted.key.clone(), grant.token.clone(), wanted.secrets.clone());
+        let key = wanted.key.clone();
+        let token = grant.token.clone();
+        let secrets = wanted.secrets.clone();
         Self { id, key, state, token, job: Some(claim), secrets, idle: None, _keeps_call }
     }
 
@@ -407,7 +414,8 @@ impl Claim {
 impl<R> BusyEntry<R> {
     /// Returns a function that changes what lists show of the runner.
     pub(crate) fn state_updater(&self) -> impl Fn(&dyn Fn(&mut RunnerState)) + use<R> {
-        let (pool, id) = (Arc::clone(&self.pool), self.id);
+        let pool = Arc::clone(&self.pool);
+        let id = self.id;
         move |change| pool.update(id, |entry| change(&mut entry.state))
     }
 
@@ -424,7 +432,7 @@ impl<R> BusyEntry<R> {
 
 impl<R> Drop for BusyEntry<R> {
     fn drop(&mut self) {
-        lock(&self.pool.entries).retain(|it| it.id != self.id || it.idle.is_some());
+        lock(&self.pool.entries).retain(|entry| entry.id != self.id || entry.idle.is_some());
     }
 }
 

@@ -3,21 +3,20 @@
 
 use std::{
     collections::HashSet,
-    io::{self, Write},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use bbb_digest::Digest;
 use bbb_disk::{ExternalEntries, ExternalEntry, ExternalPin};
 use bbb_platform::run::HOME;
 use bbb_sandbox_api::{OpenFolders, remove_tree};
-use bbb_store::{Cas, ReadOptions, Subtree};
+use bbb_store::Subtree;
 use bbb_sync::lock;
 use bbb_worker::{
     Error,
@@ -25,14 +24,14 @@ use bbb_worker::{
         DiskDamageCheck, FolderPart, SANDBOX_GRACE, SharedFolder, blocking, blocking_io, measure,
     },
 };
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use tokio::{runtime::Handle, time};
 
 use crate::{
     call::Call,
-    files::{RunnerFiles, Turn},
+    files::{RunnerFiles, Turn, rest_of_second},
     kept::KeptPaths,
-    origin::Lineage,
+    lineage::Lineage,
     pool::Pool,
     sandbox::RunnerSandbox,
     saves::{Save, restore::Restore},
@@ -192,7 +191,7 @@ impl RunnerSpace {
 }
 
 /// What the store calls to evict the idle runner in `folder`. It must free the space itself.
-fn evict(pool: Weak<Pool>, folder: &Path) -> Box<dyn FnOnce() + Send> {
+fn evict(pool: Weak<Pool<Runner>>, folder: &Path) -> Box<dyn FnOnce() + Send> {
     let (path, runtime) = (folder.to_owned(), Handle::current());
     Box::new(move || {
         let is_meant = |runner: &Runner| runner.space.folder.path() == path;
@@ -226,36 +225,4 @@ fn list_changes(
         }
         pending.extend(tree.children().map(|(_, below)| &**below));
     }
-}
-
-/// How long it takes until the clock shows a later second than `time`; at most a second.
-pub(crate) fn rest_of_second(time: SystemTime) -> Duration {
-    let since_epoch = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).ok();
-    match since_epoch(time).zip(since_epoch(SystemTime::now())) {
-        Some((then, now)) if then.as_secs() == now.as_secs() => {
-            Duration::from_secs(now.as_secs() + 1) - now
-        }
-        _ => Duration::ZERO,
-    }
-}
-
-pub(crate) async fn copy_blob(
-    cas: &dyn Cas,
-    digest: Digest,
-    file: &mut dyn Write,
-) -> io::Result<()> {
-    if digest.is_empty() {
-        return Ok(());
-    }
-    let blob = cas.get(digest, ReadOptions::ALL).await.map_err(io::Error::other)?;
-    let mut pieces = blob.into_stream();
-    let mut written_bytes = 0;
-    while let Some(piece) = pieces.try_next().await.map_err(io::Error::other)? {
-        file.write_all(&piece)?;
-        written_bytes += piece.len() as u64;
-    }
-    if written_bytes != digest.size_bytes() {
-        return Err(io::Error::other(format!("got {written_bytes} bytes of {digest}")));
-    }
-    Ok(())
 }

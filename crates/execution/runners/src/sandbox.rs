@@ -130,7 +130,8 @@ impl RunnerSandbox {
         }
         within("ending a job", SANDBOX_GRACE, self.end().map(Ok)).await?;
         if call.prepared.image.is_some() {
-            let (folder, kept) = (Arc::clone(folder), kept.clone());
+            let folder = Arc::clone(folder);
+            let kept = kept.clone();
             blocking_io("reset the image of a runner", move || reset_image(&folder, &kept)).await?;
         }
         Ok((Self::start(call, folder).await?, kept))

@@ -11,7 +11,7 @@ mod snapshot;
 
 use std::{
     io,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -23,13 +23,14 @@ use bbb_platform::{
     run::{HOME, SAVE_KEY_PREFIX, SCOPED_SAVE},
 };
 use bbb_store::CasExt as _;
+use bbb_sync::{unix_ms, wall_clock};
 use bbb_worker::parts::{BLOCK_BYTES, FolderPart};
 use futures::future::try_join_all;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use tokio::time;
 
-use crate::{Runners, call::Call, origin::Lineage, runner::rest_of_second};
+use crate::{Runners, call::Call, files::rest_of_second};
 
 /// The folders at the top of a save, which is a stored format, in the order of their names. Each
 /// comes from a part of a runner, which a command sees at that path.
@@ -105,7 +106,7 @@ pub(crate) struct Save {
 pub(crate) struct Description {
     /// By its worker's clock, in Unix milliseconds. No file was written later.
     saved_ms: u64,
-    /// See [`Lineage::begun_ms`].
+    /// See [`Lineage::begun_ms`](crate::lineage::Lineage::begun_ms).
     pub(crate) begun_ms: u64,
     /// See [`Call::action_mark`].
     pub(crate) action: String,
@@ -158,7 +159,8 @@ impl Call {
     /// files fit a runner. It changes with each `distrust`, because Bazel's state may hold any
     /// writer's results.
     fn shared_key(&self) -> String {
-        let (prepared, submission) = (&self.prepared, &self.prepared.task().submission);
+        let prepared = &self.prepared;
+        let submission = &self.prepared.task().submission;
         let image = prepared.image.as_ref().map(|image| image.manifest.to_string());
         let fields = serde_json::json!([
             submission.key.instance.as_str(),
@@ -198,8 +200,9 @@ impl Call {
     }
 
     /// The shared save and that of the caller's scope, unless they have expired.
-    fn readable_saves(&self) -> impl Future<Output = Result<Vec<Save>, String>> + use<> {
-        let (entries, mut keys) = (self.entries(), vec![self.shared_key(), self.own_key()]);
+    pub(crate) fn readable_saves(&self) -> impl Future<Output = Result<Vec<Save>, String>> + use<> {
+        let entries = self.entries();
+        let mut keys = vec![self.shared_key(), self.own_key()];
         keys.dedup();
         let lifetime = 2 * self.runners.worker.settings.save_renewal;
         async move {
@@ -209,13 +212,6 @@ impl Call {
             let saves = keys.into_iter().zip(found).filter_map(|(key, it)| Save::of(key, it?));
             Ok(saves.filter(|save| age(save.description.begun_ms) < lifetime).collect())
         }
-    }
-
-    /// Whether a save has had this lineage, and none has it now. Without an answer, it is not.
-    pub(crate) async fn is_withdrawn(&self, lineage: &Lineage) -> bool {
-        let is_other = |save: &Save| save.description.begun_ms != lineage.begun_ms;
-        lineage.is_stored.load(Ordering::Relaxed)
-            && self.readable_saves().await.is_ok_and(|saves| saves.iter().all(is_other))
     }
 
     /// Kept folders only grow, so callers who may save start cold regularly. Only a job's last
@@ -241,7 +237,7 @@ impl Call {
         }
         self.inherit_tools(&save).await?;
         // The sent files must be newer than the saved ones, also by whole seconds.
-        let lead = Duration::from_millis(saved_ms.saturating_sub(now_ms()));
+        let lead = Duration::from_millis(saved_ms.saturating_sub(unix_ms(wall_clock())));
         if lead > MAX_CLOCK_WAIT {
             return Err(format!(
                 "the save {key} is from the future, so the workers' clocks differ"
@@ -286,12 +282,8 @@ impl Save {
     }
 }
 
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
-}
-
-fn age(unix_ms: u64) -> Duration {
-    Duration::from_millis(now_ms().saturating_sub(unix_ms))
+fn age(time_ms: u64) -> Duration {
+    Duration::from_millis(unix_ms(wall_clock()).saturating_sub(time_ms))
 }
 
 fn short_hash(text: &str) -> String {

@@ -21,7 +21,8 @@ use bbb_worker::{
 };
 
 use crate::{
-    call::{BusyRunner, Call, ResultSender},
+    busy_runner::BusyRunner,
+    call::{Call, ResultSender},
     command::{CommandEnd, NoEnd},
     pool::BusyEntry,
     runner::Runner,
@@ -119,13 +120,13 @@ impl Call {
 
     async fn warm(
         &self,
-        (entry, busy): (&mut BusyEntry, &mut BusyRunner),
+        (entry, busy): (&mut BusyEntry<Runner>, &mut BusyRunner),
         sender: &mut ResultSender,
     ) -> Result<Exit, Error> {
         let bazelrc = busy.runner.space.folder.part(FolderPart::Root).join(".bazelrc");
         // No process has run yet, so the path cannot change. The job's checkout restores the file.
         let editing = move || {
-            if !bazelrc.symlink_metadata().is_ok_and(|it| it.is_file()) {
+            if !bazelrc.symlink_metadata().is_ok_and(|found| found.is_file()) {
                 return io::Result::Ok(());
             }
             let text = only_reading(&fs::read_to_string(&bazelrc)?);
@@ -133,8 +134,8 @@ impl Call {
         };
         blocking_io("edit the .bazelrc of a spare", editing).await?;
         let ended = self.run_command((entry, busy), sender).await;
-        let CommandEnd { exit, own_failure, loss } = ended.map_err(|it| {
-            let (NoEnd::Failed(error) | NoEnd::NotStarted(error)) = it;
+        let CommandEnd { exit, own_failure, loss } = ended.map_err(|no_end| {
+            let (NoEnd::Failed(error) | NoEnd::NotStarted(error)) = no_end;
             Error::Refused(Code::FailedPrecondition, error.cause())
         })?;
         Ok(if own_failure.or(loss).is_some() { killed(exit.started) } else { exit })
@@ -144,7 +145,7 @@ impl Call {
     fn warm_failure(&self, exit: &Exit) -> String {
         let mut start = Vec::new();
         let stderr = File::open(self.prepared.stderr());
-        let _unreadable = stderr.and_then(|it| it.take(MAX_READ_BYTES).read_to_end(&mut start));
+        let _unreadable = stderr.and_then(|file| file.take(MAX_READ_BYTES).read_to_end(&mut start));
         let stderr = String::from_utf8_lossy(&start);
         let is_error = |line: &&str| line.to_ascii_lowercase().starts_with("error");
         let line = stderr.lines().find(is_error).or(stderr.lines().next_back()).unwrap_or_default();

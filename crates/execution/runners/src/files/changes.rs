@@ -105,7 +105,7 @@ pub(super) fn collect(
     target: &ReturnFolder,
 ) -> io::Result<()> {
     let [list, content_folder] =
-        [CHANGES_FILE, CHANGED_CONTENT_FOLDER].map(|it| target.root.join(it));
+        [CHANGES_FILE, CHANGED_CONTENT_FOLDER].map(|name| target.root.join(name));
     remove_tree(&list)?;
     remove_tree(&content_folder)?;
     fs::create_dir(&content_folder)?;
@@ -115,13 +115,13 @@ pub(super) fn collect(
     search.changes.sort_by(|left, right| (left.0, &left.1.path).cmp(&(right.0, &right.1.path)));
     let changes = Vec::from_iter(search.changes.into_iter().map(|(_, change)| change));
     fs::write(list, serde_json::to_vec(&changes)?)?;
-    let changed = changes.iter().map(|it| (&it.path, it.content.is_some()));
+    let changed = changes.iter().map(|change| (&change.path, change.content.is_some()));
     let mut all = changed.chain(search.touched.iter().map(|path| (path, true)));
     all.try_for_each(|(path, exists)| hand_over(placed, path, exists))
 }
 
 fn request_in(tree: &Subtree) -> Option<&FileNode> {
-    tree.directory().files.iter().find(|it| it.name.as_str() == CHANGES_REQUEST_FILE)
+    tree.directory().files.iter().find(|file| file.name.as_str() == CHANGES_REQUEST_FILE)
 }
 
 /// Notes that nothing is at `path`, or that the node has put something of unknown content there.
@@ -154,7 +154,7 @@ impl<'a> Search<'a> {
         read_blob: &ReadBlob<'_>,
         copies: Option<(&'a Path, u64)>,
     ) -> io::Result<Self> {
-        let request = request_in(tree).filter(|it| it.digest.size_bytes() <= MAX_REQUEST_BYTES);
+        let request = request_in(tree).filter(|file| file.digest.size_bytes() <= MAX_REQUEST_BYTES);
         let mut json = Vec::new();
         read_blob(request.ok_or(io::ErrorKind::FileTooLarge)?.digest, &mut json)?;
         let request: ChangesRequest = serde_json::from_slice(&json)?;
@@ -163,7 +163,7 @@ impl<'a> Search<'a> {
         let checkout = Folder {
             file: &open_folder(root, &name)?.ok_or_else(gone)?,
             path: "",
-            sent: tree.child(&request.checkout).map(|it| &**it),
+            sent: tree.child(&request.checkout).map(|checkout| &**checkout),
             placed: placed.folders.get(&name),
             is_ignored: false,
             depth: 0,
@@ -183,7 +183,7 @@ impl<'a> Search<'a> {
             self.rules.push(parse(excludes.as_bytes()));
             folder.is_ignored = false;
         } else if FileStamp::at(file, c".git").is_some()
-            && folder.sent.is_none_or(|it| it.totals().nodes == 0)
+            && folder.sent.is_none_or(|sent| sent.totals().nodes == 0)
         {
             // As in git, a new repository inside is left out.
             return Ok(());
@@ -212,20 +212,22 @@ impl<'a> Search<'a> {
                 Err(rustix::io::Errno::NOENT) => continue,
                 stat => stat?,
             };
-            let (kind, text) = (FileType::from_raw_mode(stat.st_mode), name.to_str().ok());
+            let kind = FileType::from_raw_mode(stat.st_mode);
+            let text = name.to_str().ok();
             let path = [folder.path.as_bytes(), name.to_bytes()].concat();
             if kind.is_dir() {
-                self.subfolder(folder, &name, path, text.and_then(|it| folders.remove(it)))?;
+                self.subfolder(folder, &name, path, text.and_then(|text| folders.remove(text)))?;
             } else if kind.is_file() || kind.is_symlink() {
-                let (sent, stamp) = (text.and_then(|it| files.remove(it)), FileStamp::of(&stat));
-                let placed = folder.placed.and_then(|it| it.files.get(&name)?.as_ref());
+                let sent = text.and_then(|text| files.remove(text));
+                let stamp = FileStamp::of(&stat);
+                let placed = folder.placed.and_then(|placed| placed.files.get(&name)?.as_ref());
                 let is_left_out = match sent {
-                    Some(_) => placed.is_some_and(|it| it.stamp == stamp),
+                    Some(_) => placed.is_some_and(|placed| placed.stamp == stamp),
                     None if is_link_of_bazel(folder.file, &name) => true,
                     None => {
                         (folder.is_ignored || self.ignores(&path, /* is_folder */ false))
                             && !str::from_utf8(&path)
-                                .is_ok_and(|it| self.request.deleted.contains(it))
+                                .is_ok_and(|text| self.request.deleted.contains(text))
                     }
                 };
                 if is_left_out {
@@ -242,13 +244,14 @@ impl<'a> Search<'a> {
                 let path = text_of(path)?;
                 let content = if kind.is_file() {
                     let changed = self.changed_file((folder.file, &name), sent, copies);
-                    changed.map_err(|it| naming(&path, &it))?
+                    changed.map_err(|error| naming(&path, &error))?
                 } else {
-                    changed_symlink(folder.file, &name, sent).map_err(|it| naming(&path, &it))?
+                    changed_symlink(folder.file, &name, sent)
+                        .map_err(|error| naming(&path, &error))?
                 };
                 if content.is_some() {
                     self.add(stamp.mtime, Change { path, content })?;
-                } else if placed.is_some_and(|it| it.stamp.mtime != stamp.mtime) {
+                } else if placed.is_some_and(|placed| placed.stamp.mtime != stamp.mtime) {
                     self.touched.push(path);
                 }
             }
@@ -266,17 +269,20 @@ impl<'a> Search<'a> {
         let is_ignored = parent.is_ignored || self.ignores(&path, /* is_folder */ true);
         let prefix = format!("{}/", String::from_utf8_lossy(&path));
         let next_deleted = self.request.deleted.range(prefix.clone()..).next();
-        if is_ignored && sent.is_none() && !next_deleted.is_some_and(|it| it.starts_with(&prefix)) {
+        if is_ignored
+            && sent.is_none()
+            && !next_deleted.is_some_and(|deleted| deleted.starts_with(&prefix))
+        {
             return Ok(());
         }
         let path = text_of(path)?;
-        let file =
-            open_folder(parent.file, name).and_then(|it| Ok(it.ok_or(io::ErrorKind::NotFound)?));
+        let file = open_folder(parent.file, name)
+            .and_then(|opened| Ok(opened.ok_or(io::ErrorKind::NotFound)?));
         self.folder(Folder {
             file: &file.map_err(|error| naming(&path, &error))?,
             path: &prefix,
             sent,
-            placed: parent.placed.and_then(|it| it.folders.get(name)),
+            placed: parent.placed.and_then(|placed| placed.folders.get(name)),
             is_ignored,
             depth: deeper(parent.depth)?,
         })
@@ -296,7 +302,8 @@ impl<'a> Search<'a> {
     ) -> io::Result<Option<ChangedContent>> {
         let source = open_at(at, name, OFlags::RDONLY)?;
         let stat = rustix::fs::fstat(&source)?;
-        let (size_bytes, is_executable) = (stat.st_size.cast_unsigned(), stat.st_mode & 0o100 != 0);
+        let size_bytes = stat.st_size.cast_unsigned();
+        let is_executable = stat.st_mode & 0o100 != 0;
         let left_bytes = self.left_bytes.checked_sub(size_bytes.saturating_add(BLOCK_BYTES));
         let left_bytes = left_bytes.ok_or(io::ErrorKind::StorageFull)?;
         let copy = content_folder.join("new");
@@ -343,9 +350,11 @@ impl<'a> Search<'a> {
 
 fn sent_files(tree: &Subtree) -> HashMap<&str, Sent<'_>> {
     let directory = tree.directory();
-    let files = directory.files.iter().map(|it| (it.name.as_str(), Sent::File(it)));
+    let files = directory.files.iter().map(|file| (file.name.as_str(), Sent::File(file)));
     files
-        .chain(directory.symlinks.iter().map(|it| (it.name.as_str(), Sent::Symlink(&it.target))))
+        .chain(
+            directory.symlinks.iter().map(|link| (link.name.as_str(), Sent::Symlink(&link.target))),
+        )
         .collect()
 }
 
@@ -367,7 +376,7 @@ fn changed_symlink(
 fn is_link_of_bazel(at: &File, name: &CStr) -> bool {
     name.to_bytes().starts_with(BAZEL_LINK_PREFIX.as_bytes())
         && rustix::fs::readlinkat(at, name, Vec::new())
-            .is_ok_and(|it| it.to_bytes().starts_with(b"/"))
+            .is_ok_and(|target| target.to_bytes().starts_with(b"/"))
 }
 
 /// The folder's `.gitignore`. Like git, this follows no symlink.

@@ -81,7 +81,7 @@ impl GitFiles {
     pub(super) fn update(&mut self, update: &GitUpdate<'_>) -> io::Result<()> {
         let mut earlier = std::mem::take(&mut self.0);
         let files = &update.tree.directory().files;
-        let Some(manifest) = files.iter().find(|it| it.name.as_str() == MANIFEST_FILE) else {
+        let Some(manifest) = files.iter().find(|file| file.name.as_str() == MANIFEST_FILE) else {
             return Ok(());
         };
         if manifest.digest.size_bytes() > MAX_MANIFEST_BYTES {
@@ -132,7 +132,7 @@ impl Additions {
         let pack_folder = existing_folder(&git_folder, PACK_FOLDER)?;
         let has_packs = self.check_packs(&pack_folder)?;
         let has_index =
-            FileStamp::at(&git_folder, INDEX).as_ref() == self.index.as_ref().map(|it| &it.0);
+            FileStamp::at(&git_folder, INDEX).as_ref() == self.index.as_ref().map(|index| &index.0);
         if is_same && has_packs && has_index && !update.has_written_files {
             return Ok(());
         }
@@ -140,7 +140,8 @@ impl Additions {
         let (mut entries, converted_at) = self.entries(update, repository, files, &pack_folder)?;
         entries.sort_by(|left, right| left.entry.path.cmp(&right.entry.path));
         self.pack_trees(repository.format, &entries, &pack_folder)?;
-        let hash = self.hasher.hash_one(Vec::from_iter(entries.iter().map(|it| &it.entry)));
+        let hash =
+            self.hasher.hash_one(Vec::from_iter(entries.iter().map(|indexed| &indexed.entry)));
         let earlier = self.index.as_ref().filter(|_| update.keeps_edits);
         if earlier.is_some_and(|(_, earlier)| *earlier == hash) {
             return Ok(());
@@ -166,8 +167,9 @@ impl Additions {
     fn check_packs(&mut self, folder: &File) -> io::Result<bool> {
         // Git itself sets the time of a pack when it would write one of its objects.
         let is_intact = |(name, stamp): &(CString, FileStamp)| {
-            FileStamp::at(folder, name)
-                .is_some_and(|it| (it.inode, it.size_bytes) == (stamp.inode, stamp.size_bytes))
+            FileStamp::at(folder, name).is_some_and(|current| {
+                (current.inode, current.size_bytes) == (stamp.inode, stamp.size_bytes)
+            })
         };
         if self.pack_files.len() < MAX_PACK_FILES && self.pack_files.iter().all(is_intact) {
             return Ok(true);
@@ -188,11 +190,14 @@ impl Additions {
     ) -> io::Result<(Vec<IndexEntry>, u64)> {
         let exceptions = repository.exceptions.iter();
         let mut stats = HashMap::<_, _>::from_iter(
-            exceptions.clone().map(|it| (&*it.entry.path, FileStat::default())),
+            exceptions.clone().map(|exception| (&*exception.entry.path, FileStat::default())),
         );
         // In a conflict, the file may have the blob of any stage.
         let same = HashSet::<_>::from_iter(
-            exceptions.clone().filter(|it| it.file == SentFile::Same).map(|it| &*it.entry.path),
+            exceptions
+                .clone()
+                .filter(|exception| exception.file == SentFile::Same)
+                .map(|exception| &*exception.entry.path),
         );
         let is_blob = |file: &&TrackedFile<'_>| {
             !stats.contains_key(&*file.path) || same.contains(&*file.path)
@@ -232,7 +237,7 @@ impl Additions {
     ) -> io::Result<()> {
         let mut seen = HashSet::new();
         let new = Vec::from_iter(
-            files.filter(|it| !self.blobs.contains_key(&it.digest) && seen.insert(it.digest)),
+            files.filter(|file| !self.blobs.contains_key(&file.digest) && seen.insert(file.digest)),
         );
         if new.is_empty() {
             return Ok(());
@@ -256,7 +261,9 @@ impl Additions {
         folder: &File,
     ) -> io::Result<()> {
         let mut trees = IndexTrees::new(format);
-        for IndexEntry { entry, .. } in entries.iter().filter(|it| it.entry.flags.stage == 0) {
+        for IndexEntry { entry, .. } in
+            entries.iter().filter(|indexed| indexed.entry.flags.stage == 0)
+        {
             trees.add(&entry.path, entry.mode, entry.object);
         }
         let mut new = trees.finish();
@@ -302,7 +309,8 @@ impl<'a> GitUpdate<'a> {
         placed: &'a PlacedFolder,
     ) -> io::Result<Vec<TrackedFile<'a>>> {
         let untracked = HashSet::<_>::from_iter(repository.untracked.iter().map(String::as_str));
-        let (mut files, mut pending) = (Vec::new(), vec![(String::new(), tree, placed)]);
+        let mut files = Vec::new();
+        let mut pending = vec![(String::new(), tree, placed)];
         while let Some((prefix, tree, placed)) = pending.pop() {
             let stat = |name: &str| {
                 let written = placed.files.get(&CString::new(name).ok()?)?.as_ref()?;

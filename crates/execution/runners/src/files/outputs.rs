@@ -17,11 +17,14 @@ const MAX_OPEN_TRIES: usize = 100;
 
 /// The paths may lead through symlinks such as `bazel-bin`, but not out of the runner's `folder`.
 pub(crate) fn copy(folder: &Path, command: &Command, target: &ReturnFolder) -> io::Result<()> {
-    let (top, mut left_bytes) = (File::open(folder)?, target.max_bytes);
+    let top = File::open(folder)?;
+    let mut left_bytes = target.max_bytes;
     let mut copied = BTreeSet::new();
     for path in BTreeSet::from_iter(command.outputs.iter().map(|output| &output.path)) {
         // An output inside another output is copied with that one.
-        if iter::successors(path.parent(), OutputPath::parent).any(|it| copied.contains(&it)) {
+        if iter::successors(path.parent(), OutputPath::parent)
+            .any(|parent| copied.contains(&parent))
+        {
             continue;
         }
         let source = Path::new(FolderPart::Root.name()).join(path.as_str());

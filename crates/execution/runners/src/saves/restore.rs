@@ -25,8 +25,8 @@ use tokio::{runtime::Handle, sync::Semaphore};
 use super::{MAX_ITEMS, PARTS, Save, SaveSize};
 use crate::{
     call::Call,
+    files::copy_blob,
     kept::{Fate, KeptPaths},
-    runner::copy_blob,
 };
 
 const WHAT: &str = "restore a save";
@@ -85,11 +85,13 @@ impl Restore {
         let list = list.map_err(|error| Error::fault(WHAT, error))?;
         let concurrency = call.runners.worker.settings.download_concurrency;
         let restore = Self { size: call.runners.empty_save(), items: vec![], stores, concurrency };
-        let (kept, has_image) = (call.kept_paths(), call.prepared.has_image());
+        let kept = call.kept_paths();
+        let has_image = call.prepared.has_image();
         let select = move || {
             let list = attributes::decode(&list, tree.totals().nodes as usize + 1);
             let list = list.ok_or_else(|| io::Error::other("its attributes are not valid"))?;
-            let (mut attributes, originals) = (list.into_iter().enumerate(), HashMap::new());
+            let mut attributes = list.into_iter().enumerate();
+            let originals = HashMap::new();
             let _of_root = attributes.next();
             let mut selection = Selection { restore, kept, attributes, originals };
             for (name, entry) in entries_of(&tree) {
@@ -111,7 +113,8 @@ impl Restore {
     /// No process may have run in `folder`. A tree repeats no name, so no path leads through a
     /// symlink of the save.
     pub(crate) async fn write(self: Arc<Self>, folder: &SharedFolder) -> Result<(), Error> {
-        let (this, top) = (Arc::clone(&self), Arc::clone(folder));
+        let this = Arc::clone(&self);
+        let top = Arc::clone(folder);
         let make_folders = move || {
             let mut folders = this.items.iter().filter(|item| matches!(item.kind, Kind::Folder));
             folders.try_for_each(|item| fs::create_dir(top.path().join(&item.path)))
@@ -147,7 +150,9 @@ impl Restore {
             small = Some(bytes.map_err(|error| Error::fault(WHAT, error))?);
         }
         let _turn = writes.acquire().await;
-        let (this, folder, runtime) = (Arc::clone(self), Arc::clone(folder), Handle::current());
+        let this = Arc::clone(self);
+        let folder = Arc::clone(folder);
+        let runtime = Handle::current();
         let write = move || {
             let Item { path, attributes, .. } = &this.items[index];
             let mut file = File::create_new(folder.path().join(path))?;
@@ -165,7 +170,8 @@ impl Selection {
     /// Chooses among the entries of a folder, which a command sees at `seen_at`.
     fn folder(&mut self, tree: &Subtree, path: &Path, seen_at: &Path) -> io::Result<()> {
         for (name, entry) in entries_of(tree) {
-            let (path, seen_at) = (path.join(name), seen_at.join(name));
+            let path = path.join(name);
+            let seen_at = seen_at.join(name);
             match (self.kept.fate(&seen_at), entry) {
                 (Fate::Removed, entry) | (Fate::AboveKept, entry @ Entry::Leaf(_)) => {
                     self.skip(&entry);

@@ -9,7 +9,7 @@ use std::{
 use bbb_digest::{Digest, Function};
 use bbb_inventory::ToolList;
 use bbb_platform::decimal::format_bytes;
-use bbb_sync::lock;
+use bbb_sync::{lock, unix_ms, wall_clock};
 use bbb_worker::{
     CallRunner as _, Error,
     parts::{SANDBOX_GRACE, blocking_io, within},
@@ -18,8 +18,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use tokio::{sync::oneshot, time};
 
-use super::{Description, SaveReport, StoredSave, now_ms, snapshot::Snapshot};
-use crate::{call::Call, kept::normalized, origin::Lineage, pool::BusyEntry, runner::Runner};
+use super::{Description, SaveReport, StoredSave, snapshot::Snapshot};
+use crate::{call::Call, kept::normalized, lineage::Lineage, pool::BusyEntry, runner::Runner};
 
 /// A call waits this long for its upload, so that it can report a small save or an early error.
 const UPLOAD_WAIT: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ impl Call {
     /// Saves the runner if it may. Returns the line for the caller.
     pub(crate) async fn save(
         &self,
-        entry: &BusyEntry,
+        entry: &BusyEntry<Runner>,
         runner: &mut Runner,
         has_passed: bool,
     ) -> String {
@@ -74,7 +74,8 @@ impl Call {
             }
             None => None,
         };
-        let (key, size) = (self.own_key(), format_bytes(snapshot.size.disk_bytes));
+        let key = self.own_key();
+        let size = format_bytes(snapshot.size.disk_bytes);
         let mut line = format!("storing the save {key} of {size} in the background");
         let absent = snapshot.absent.first().cloned();
         let storing = self.store(snapshot, tools, &runner.lineage);
@@ -111,7 +112,8 @@ impl Call {
         let named = &runner.lineage.kept_paths;
         let absent = named.iter().map(|path| normalized(path.as_ref())).collect();
         let empty = Snapshot::new(folder, self.runners.empty_save(), absent);
-        let (files, kept) = (Arc::clone(&runner.files), self.inherited_with(named));
+        let files = Arc::clone(&runner.files);
+        let kept = self.inherited_with(named);
         let snapshot = blocking_io(WHAT, move || empty.take(&lock(&files), &kept)).await?;
         let claim = snapshot.folder.space_claim();
         let reserved = claim.reserve(snapshot.size.disk_bytes, &self.runners.store).await;
@@ -133,18 +135,23 @@ impl Call {
             tools: tools
                 .as_ref()
                 .map(|(digest, _)| format!("{}/{}", digest.hex().as_str(), digest.size_bytes())),
-            saved_ms: now_ms(),
+            saved_ms: unix_ms(wall_clock()),
             begun_ms: lineage.begun_ms,
             action: self.action_mark(),
             kept_paths: lineage.kept_paths.iter().filter(is_made).cloned().collect(),
         };
-        let (key, entries, runners) = (self.own_key(), self.entries(), Arc::clone(&self.runners));
-        let (action, series) = (self.prepared.action_digest(), self.series());
+        let key = self.own_key();
+        let entries = self.entries();
+        let runners = Arc::clone(&self.runners);
+        let action = self.prepared.action_digest();
+        let series = self.series();
         let stores = runners.worker.coordinator.stores_of_caller(self.prepared.task());
-        let (readable, is_stored) = (self.readable_saves(), Arc::clone(&lineage.is_stored));
+        let readable = self.readable_saves();
+        let is_stored = Arc::clone(&lineage.is_stored);
         let damage_check = self.prepared.damage_check.clone();
         async move {
-            let (folder, size) = (Arc::clone(&snapshot.folder), snapshot.size);
+            let folder = Arc::clone(&snapshot.folder);
+            let size = snapshot.size;
             let (digests, mut blobs) = blocking_io(WHAT, move || snapshot.hash()).await?;
             if let Some((digest, list)) = tools {
                 blobs.add(digest, list);
@@ -155,7 +162,7 @@ impl Call {
             upload.store(&stores, Some(folder.space_claim())).await?;
             if let Ok(saves) = readable.await {
                 let mut known = saves.iter().map(|save| &save.description);
-                let later = description.saved_ms + 1..=now_ms();
+                let later = description.saved_ms + 1..=unix_ms(wall_clock());
                 if known.clone().any(|known| later.contains(&known.saved_ms)) {
                     return Ok(format!("a later save has already replaced the save {key}"));
                 }

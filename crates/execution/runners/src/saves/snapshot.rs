@@ -73,7 +73,8 @@ impl Snapshot {
 
     /// Returns the digests of the tree and of the attributes, and all blobs.
     pub(super) fn hash(&self) -> io::Result<([Digest; 2], OutputBlobs)> {
-        let (mut tree, mut blobs) = (TreeBuilder::default(), OutputBlobs::default());
+        let mut tree = TreeBuilder::default();
+        let mut blobs = OutputBlobs::default();
         let mut digests = Vec::new();
         for copy in &self.copies {
             let file = HashedFile::hash(Function::Sha256, copy)?;
