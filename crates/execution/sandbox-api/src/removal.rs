@@ -316,6 +316,7 @@ pub fn open_directory(at: BorrowedFd<'_>, name: &CStr) -> io::Result<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::{fs, os::unix::fs::PermissionsExt as _};
 
     use super::*;
@@ -349,14 +350,14 @@ mod tests {
             || ["a/b", "c", "d"].map(|at| fs::read_dir(top.join(at)).map_or(0, Iterator::count));
         let name = CString::new(top.to_str().unwrap()).unwrap();
         let open = open_directory(CWD, &name).unwrap();
-        assert!(matches!(clear(&open, &mut Budget::of(12)), Err(Incomplete::OverBudget)));
+        assert_matches!(clear(&open, &mut Budget::of(12)), Err(Incomplete::OverBudget));
         let left: usize = files().into_iter().sum();
         assert!(left > 15 && left < 30, "{left}");
         // Thirty files and four directories.
-        assert!(matches!(
+        assert_matches!(
             remove_directory(CWD, &name, &mut Budget::of(3)),
             Err(Incomplete::OverBudget)
-        ));
+        );
         remove_directory(CWD, &name, &mut Budget::of(34)).unwrap();
         assert!(!top.exists());
     }

@@ -6,7 +6,6 @@
 //! socket to `slirp4netns`. That program writes a byte there when it is ready, and exits when the
 //! init has gone, also if the node was killed.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -19,6 +18,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use crate::bridge_addresses::INTERFACE;
 use crate::firewall::{Firewall, Firewalls};
 use crate::init_socket::InitSocket;
 use crate::{DEFAULT_SEARCH_PATH, Network};
@@ -26,15 +26,6 @@ use crate::{DEFAULT_SEARCH_PATH, Network};
 /// From the range for benchmarks (RFC 2544). The default, 10.0.2.0/24, would hide a part of many
 /// private networks.
 const SUBNET: &str = "198.19.255.0/24";
-
-/// The address at which an action reaches the host's loopback interface.
-pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 2);
-
-/// The addresses at which an action reaches the host's first name server.
-pub(crate) const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
-pub(crate) const IPV6_NAME_SERVER: Ipv6Addr = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 3);
-
-pub(crate) const INTERFACE: &str = "eth0";
 
 pub(crate) const PROGRAM: &str = "slirp4netns";
 

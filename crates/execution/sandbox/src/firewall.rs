@@ -20,8 +20,7 @@ use tokio::task::spawn_blocking;
 
 use self::nftables::Rule;
 use crate::Network;
-use crate::bridge::{IPV6_NAME_SERVER, NAME_SERVER};
-use crate::launcher::name_servers;
+use crate::bridge_addresses::{IPV6_NAME_SERVER, NAME_SERVER, name_servers};
 
 /// The names of the tables, and of their chains. A packet must pass each that exists.
 const METADATA: &[u8] = b"metadata\0";

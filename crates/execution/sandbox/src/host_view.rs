@@ -89,14 +89,15 @@ pub(crate) struct HostView {
 impl HostView {
     /// Lists what actions see of `system_folders`, which end with the extra folders of `config`.
     pub(crate) fn list(system_folders: &[PathBuf], config: &Config) -> Self {
-        let (etc, opt) = (Path::new(ETC), Path::new(OPT));
+        let etc = Path::new(ETC);
+        let opt = Path::new(OPT);
         // Before the listing, so that no change is missed.
-        let watched = [ETC, OPT].iter().chain(&RESOLVER_FILES).map(|it| versioned(it.as_ref()));
+        let watched = [ETC, OPT].iter().chain(&RESOLVER_FILES).map(|path| versioned(path.as_ref()));
         let watched = watched.collect();
         let extra = &config.extra_system_folders;
-        let is_whole = |folder: &Path| extra.iter().any(|it| it == folder);
+        let is_whole = |folder: &Path| extra.iter().any(|path| path == folder);
         let of_etc = if is_whole(etc) { all_of_etc(etc) } else { needed_of_etc(etc) };
-        let (copied, mut parts): (Vec<_>, _) = of_etc.into_iter().partition(|it| is_copied(it));
+        let (copied, mut parts): (Vec<_>, _) = of_etc.into_iter().partition(|path| is_copied(path));
         let is_opt_in_parts = !is_whole(opt) && !opt.is_symlink();
         if is_opt_in_parts {
             // A mount of all `/opt` would show running actions whatever is added later.
@@ -104,20 +105,20 @@ impl HostView {
             parts.extend(owned_by_root(opt, OWNER_DEPTH).unwrap_or_else(all));
         }
         // An extra folder may be named through a symlink in `/opt`, whose target is not shown.
-        let targets = extra.iter().filter(|it| it.starts_with(opt));
-        let targets = targets.filter_map(|it| fs::canonicalize(it).ok());
+        let targets = extra.iter().filter(|path| path.starts_with(opt));
+        let targets = targets.filter_map(|path| fs::canonicalize(path).ok());
         parts.extend(targets.filter(|real| real.starts_with(opt) && !extra.contains(real)));
         let searched = parts.iter().chain(extra).map(PathBuf::as_path).chain([USR_LOCAL.as_ref()]);
         let secret_folders = find_secret_folders(searched, config);
         let is_in_parts = |folder: &&PathBuf| *folder == etc || (*folder == opt && is_opt_in_parts);
-        parts.extend(system_folders.iter().filter(|it| !is_in_parts(it)).cloned());
+        parts.extend(system_folders.iter().filter(|folder| !is_in_parts(folder)).cloned());
         let tools = if config.watches_tools && config.overlays {
             add_tool_parts(&mut parts)
         } else {
             Vec::new()
         };
-        let mut versions = Vec::from_iter(parts.iter().map(|it| FileVersion::of_mount(it)));
-        versions.extend(copied.iter().map(|it| FileVersion::of(it)));
+        let mut versions = Vec::from_iter(parts.iter().map(|path| FileVersion::of_mount(path)));
+        versions.extend(copied.iter().map(|path| FileVersion::of(path)));
         let listed_at = Instant::now();
         Self { mounted: parts, copied, secret_folders, tools, versions, watched, listed_at }
     }
@@ -142,8 +143,8 @@ pub(crate) fn is_tool(path: &Path) -> bool {
     TOOL_FOLDERS.iter().any(|folder| path.starts_with(folder))
 }
 
-/// Returns those of `mounted` that are tools. An overlay cannot show a folder with a mount below it,
-/// so the parts of such a folder are added to `mounted`, and returned in its place.
+/// Returns those of `mounted` that are tools. An overlay cannot show a folder with a mount below
+/// it, so the parts of such a folder are added to `mounted`, and returned in its place.
 fn add_tool_parts(mounted: &mut Vec<PathBuf>) -> Vec<PathBuf> {
     let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mount_points: Vec<_> = crate::launcher::mount_points(&table).collect();
@@ -172,7 +173,7 @@ fn needed_of_etc(etc: &Path) -> Vec<PathBuf> {
 }
 
 fn all_of_etc(etc: &Path) -> Vec<PathBuf> {
-    let is_shown = |entry: &DirEntry| !NEVER_OF_ETC.iter().any(|it| matches(it, entry));
+    let is_shown = |entry: &DirEntry| !NEVER_OF_ETC.iter().any(|pattern| matches(pattern, entry));
     entries(etc).into_iter().filter(is_shown).map(|entry| entry.path()).collect()
 }
 
@@ -180,7 +181,7 @@ fn all_of_etc(etc: &Path) -> Vec<PathBuf> {
 fn matching(folder: &Path, patterns: &[&str]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in entries(folder) {
-        let split = patterns.iter().map(|it| it.split_once('/').unwrap_or((it, "")));
+        let split = patterns.iter().map(|pattern| pattern.split_once('/').unwrap_or((pattern, "")));
         let rests = split.filter(|(name, _)| matches(name, &entry)).map(|(_, rest)| rest);
         let rests = Vec::from_iter(rests);
         if rests.contains(&"") {
@@ -204,7 +205,7 @@ fn matches(pattern: &str, entry: &DirEntry) -> bool {
 }
 
 fn is_copied(path: &Path) -> bool {
-    let is_resolver_file = RESOLVER_FILES.iter().any(|it| path == Path::new(it));
+    let is_resolver_file = RESOLVER_FILES.iter().any(|file| path == Path::new(file));
     path.is_file() && (is_resolver_file || !path.is_symlink())
 }
 
@@ -233,11 +234,12 @@ fn owned_by_root(folder: &Path, depth: usize) -> Option<Vec<PathBuf>> {
 
 /// Looks in and below `shown`, and at the folders of the files that `config` hides.
 fn find_secret_folders<'a>(shown: impl Iterator<Item = &'a Path>, config: &Config) -> Vec<PathBuf> {
-    let hidden = config.hidden.iter().flat_map(|it| [std::path::absolute(it), it.canonicalize()]);
+    let hidden =
+        config.hidden.iter().flat_map(|path| [std::path::absolute(path), path.canonicalize()]);
     let parents = hidden.filter_map(|path| Some(path.ok()?.parent()?.to_owned()));
-    let below = shown.filter(|it| !it.is_symlink()).flat_map(nearest_folders);
+    let below = shown.filter(|path| !path.is_symlink()).flat_map(nearest_folders);
     let found = below.chain(parents).filter(|folder| (config.is_secret_folder)(folder));
-    found.chain(PRIVATE_KEYS.map(PathBuf::from).into_iter().filter(|it| it.is_dir())).collect()
+    found.chain(PRIVATE_KEYS.map(PathBuf::from).into_iter().filter(|path| path.is_dir())).collect()
 }
 
 /// `top` and the folders below it, within the bounds of the search.
@@ -246,10 +248,12 @@ fn nearest_folders(top: &Path) -> Vec<PathBuf> {
     let mut waiting = VecDeque::from([(top.to_owned(), 0)]);
     while let Some((folder, depth)) = waiting.pop_front() {
         if depth < SEARCH_DEPTH {
-            let is_folder = |entry: &DirEntry| entry.file_type().is_ok_and(|it| it.is_dir());
+            let is_folder = |entry: &DirEntry| entry.file_type().is_ok_and(|kind| kind.is_dir());
             let room = MAX_SEARCHED_FOLDERS.saturating_sub(found.len() + waiting.len());
             let children = fs::read_dir(&folder).into_iter().flatten().flatten();
-            waiting.extend(children.filter(is_folder).take(room).map(|it| (it.path(), depth + 1)));
+            waiting.extend(
+                children.filter(is_folder).take(room).map(|child| (child.path(), depth + 1)),
+            );
         }
         found.push(folder);
     }

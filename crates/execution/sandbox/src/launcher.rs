@@ -51,7 +51,6 @@ mod syscalls;
 mod template;
 mod top_layer;
 
-pub(crate) use bridge::name_servers;
 pub use cgroup_helper::undelegated_service;
 pub(crate) use identity::ACTION_HOST_IDS;
 pub use oom::oom_group_file;

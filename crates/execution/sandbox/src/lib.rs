@@ -36,6 +36,7 @@
 //! All `unsafe` code is in `sys`.
 
 mod bridge;
+mod bridge_addresses;
 mod conceal;
 mod connection;
 mod control;

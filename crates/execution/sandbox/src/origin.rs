@@ -57,7 +57,8 @@ pub fn is_outside_sandboxes(client: SocketAddr, server: SocketAddr) -> bool {
 }
 
 fn find_socket(client: SocketAddr, server: SocketAddr) -> Option<Socket> {
-    let (family, protocol) = (AddressFamily::NETLINK, Some(netlink::SOCK_DIAG));
+    let family = AddressFamily::NETLINK;
+    let protocol = Some(netlink::SOCK_DIAG);
     let kernel =
         rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol).ok()?;
     rustix::net::send(&kernel, &diag_request(client, server), SendFlags::empty()).ok()?;

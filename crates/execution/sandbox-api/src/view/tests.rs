@@ -1,5 +1,6 @@
 //! Tests of `ExecRootView` on overlay layers that are written by hand, without a mount.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -144,7 +145,7 @@ fn links_are_followed_inside_only() {
     for outside in ["out", "out-absolute", "out-below", "loop", "around", "host"] {
         assert_eq!(kind(&view, &format!("{outside}/file")), None, "{outside}");
         assert_eq!(read(&view, &format!("{outside}/passwd")), None, "{outside}");
-        assert!(matches!(kind(&view, outside), Some(FileKind::Link(_))), "{outside}");
+        assert_matches!(kind(&view, outside), Some(FileKind::Link(_)), "{outside}");
         assert_eq!(view.list(Path::new(outside)).unwrap(), None, "{outside}");
     }
     for outside in

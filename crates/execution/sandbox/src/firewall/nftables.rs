@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use libc::{NFT_CMP_EQ, NFT_CMP_GTE, NFT_CMP_LTE, NFT_CMP_NEQ};
 use rustix::net::{RecvFlags, SendFlags};
 
-use crate::bridge::INTERFACE;
+use crate::bridge_addresses::INTERFACE;
 
 /// A batch must fit the socket's buffer, and a rule has about 300 bytes.
 const RULES_PER_BATCH: usize = 64;
@@ -35,7 +35,8 @@ pub(super) enum Rule {
 
 impl Rule {
     pub(super) fn accept_dns(server: IpAddr) -> [Self; 2] {
-        [libc::IPPROTO_UDP, libc::IPPROTO_TCP].map(|it| Self::AcceptDns(server, it as u8))
+        [libc::IPPROTO_UDP, libc::IPPROTO_TCP]
+            .map(|protocol| Self::AcceptDns(server, protocol as u8))
     }
 
     fn expressions(&self) -> Vec<u8> {

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io::{self, Read as _};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::Ipv6Addr;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -19,8 +19,9 @@ use super::containers::InnerNamespaces;
 use super::mount_paths::{mount_tmpfs, set_attributes};
 use super::netlink;
 use super::network;
-use super::template::RESOLV_CONF;
-use crate::bridge::{HOST, INTERFACE, IPV6_NAME_SERVER, NAME_SERVER};
+use crate::bridge_addresses::{
+    HOST, INTERFACE, IPV6_NAME_SERVER, RESOLV_CONF, name_servers, with_reachable_servers,
+};
 use crate::descriptors;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 
@@ -109,44 +110,4 @@ fn mount_edited(file: &str, edit: impl Fn(&str) -> String) -> Result<(), SetupEr
     rustix::mount::mount_bind(edited, file).during(SetupStep::Bridge)?;
     rustix::mount::unmount(scratch, UnmountFlags::DETACH).during(SetupStep::Bridge)?;
     set_attributes(Path::new(file), libc::MOUNT_ATTR_RDONLY)
-}
-
-/// Replaces loopback name servers (systemd's, Docker's), which the action cannot reach, with the
-/// DNS forwarder of `slirp4netns`.
-fn with_reachable_servers(resolv_conf: &str) -> String {
-    let edit = |line: &str| match name_server(line).filter(IpAddr::is_loopback) {
-        Some(IpAddr::V4(_)) => format!("nameserver {NAME_SERVER}\n"),
-        Some(IpAddr::V6(_)) => format!("nameserver {IPV6_NAME_SERVER}\n"),
-        None => format!("{line}\n"),
-    };
-    resolv_conf.lines().map(edit).collect()
-}
-
-/// The name servers that a command with a bridge asks.
-pub(crate) fn name_servers() -> Vec<IpAddr> {
-    let resolv_conf = fs::read(RESOLV_CONF).unwrap_or_default();
-    with_reachable_servers(&String::from_utf8_lossy(&resolv_conf))
-        .lines()
-        .filter_map(name_server)
-        .collect()
-}
-
-fn name_server(line: &str) -> Option<IpAddr> {
-    line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn replaces_only_name_servers_on_loopback() {
-        let others = "# nameserver 127.0.0.1\nnameserver 10.0.0.2\nsearch example\n";
-        assert_eq!(
-            with_reachable_servers(&format!(
-                "nameserver\t127.0.0.53 # stub\r\n{others}nameserver ::1"
-            )),
-            format!("nameserver 198.19.255.3\n{others}nameserver fd00::3\n")
-        );
-    }
 }

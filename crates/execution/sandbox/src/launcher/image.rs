@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Component, Path};
 
 use super::mount_paths::{inside, set_attributes};
-use super::template::RESOLV_CONF;
+use crate::bridge_addresses::RESOLV_CONF;
 use crate::setup_error::{SetupError, SetupStep, StepContext};
 
 /// The host's files that resolve names for an action on the host's network.

@@ -299,23 +299,8 @@ fn supervise(
     let mut tree = ProcessTree { has_pid_namespace, main, main_status: None, signals, call_watch };
     let deadline = prepared.timeout.and_then(|timeout| start.checked_add(timeout));
     let cgroup = prepared.command.cgroup();
-    let mut control = prepared.control;
-    let mut outcome = loop {
-        let socket = control.as_ref().map(AsFd::as_fd);
-        let until = deadline.into_iter().chain(kills.look()).min();
-        match tree.wait(&mut streams, socket, until, ProcessTree::is_decided) {
-            WaitOutcome::TimedOut if until != deadline => {}
-            WaitOutcome::ControlCall => {
-                // Answers the call, and drops the socket if the node has closed it.
-                control.take_if(|it| {
-                    let has_lost_process = || kills.oom_kill(cgroup).is_some();
-                    !control::read_call(it)
-                        .is_some_and(|call| control::answer(it, &call, has_lost_process))
-                });
-            }
-            outcome => break outcome,
-        }
-    };
+    let mut outcome =
+        wait_for_end(&mut tree, &mut streams, prepared.control, &mut kills, cgroup, deadline);
     // The kill may have ended the command, whose other processes are still there.
     kills.look();
     let timed_out = outcome == WaitOutcome::TimedOut;
@@ -352,6 +337,34 @@ fn supervise(
         None => {}
     }
     Ok(Some(exit_report))
+}
+
+/// Waits until the command ends, is cancelled or reaches `deadline`. Meanwhile it answers the
+/// node's calls on `control`, and looks for processes that the kernel has killed.
+fn wait_for_end(
+    tree: &mut ProcessTree,
+    streams: &mut Streams,
+    mut control: Option<UnixStream>,
+    kills: &mut KillWatch,
+    cgroup: Option<&Cgroup>,
+    deadline: Option<Instant>,
+) -> WaitOutcome {
+    loop {
+        let socket = control.as_ref().map(AsFd::as_fd);
+        let until = deadline.into_iter().chain(kills.look()).min();
+        match tree.wait(streams, socket, until, ProcessTree::is_decided) {
+            WaitOutcome::TimedOut if until != deadline => {}
+            WaitOutcome::ControlCall => {
+                // Answers the call, and drops the socket if the node has closed it.
+                control.take_if(|socket| {
+                    let has_lost_process = || kills.oom_kill(cgroup).is_some();
+                    !control::read_call(socket)
+                        .is_some_and(|call| control::answer(socket, &call, has_lost_process))
+                });
+            }
+            outcome => return outcome,
+        }
+    }
 }
 
 /// Runs the commands of a session until the node ends it. The kernel then kills all processes.

@@ -18,7 +18,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(2);
 pub(super) fn end_others(tree: &mut ProcessTree, prefix: &str) -> Survivors {
     loop {
         tree.reap();
-        let (mut command_lines, mut is_done) = (Vec::new(), true);
+        let mut command_lines = Vec::new();
+        let mut is_done = true;
         for (pid, process) in pid_entries(Path::new("/proc")).filter(|(pid, _)| *pid != INIT_PID) {
             let command_line = read(&process, "cmdline");
             if command_line.starts_with(prefix) {

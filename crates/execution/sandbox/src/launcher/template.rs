@@ -36,9 +36,6 @@ pub(crate) const FOLDERS: &str = "/.folders";
 /// Candidate mount points for building the new root. The chosen one's content is hidden meanwhile.
 const BUILD_MOUNT_POINTS: [&str; 6] = ["/tmp", "/mnt", "/media", "/srv", "/run", "/home"];
 
-/// The DNS resolver configuration.
-pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
-
 /// Replace the host's files, so that an action has the same user name on every node.
 const ACCOUNT_FILES: [(&str, &str); 2] = [
     (

@@ -144,8 +144,8 @@ fn check_disjoint(config: &Config, hidden: &[PathBuf]) -> Result<(), StartError>
     for folder in &config.extra_system_folders {
         let Ok(real) = fs::canonicalize(folder) else { continue };
         let contains_folder =
-            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|it| real.starts_with(it));
-        let secret_folder = Some(folder).filter(|it| (config.is_secret_folder)(it));
+            |path: &&PathBuf| fs::canonicalize(path).is_ok_and(|shown| real.starts_with(shown));
+        let secret_folder = Some(folder).filter(|folder| (config.is_secret_folder)(folder));
         if let Some(hidden) = hidden.iter().find(contains_folder).or(secret_folder) {
             let why = format!("the node hides {} from them", hidden.display());
             let what = format!("show a folder to actions: {}", folder.display());

@@ -1,5 +1,6 @@
 //! Commands with ports of their own and a way out. The "host" is a network namespace of the test.
 
+use std::assert_matches;
 use std::io::Write as _;
 use std::net::{TcpListener, UdpSocket};
 use std::process::Command;
@@ -121,7 +122,7 @@ print(gethostbyname("service.example"))'"#;
     let (staged, request) = bridged(&rig, script);
     let request = Request { network: Network::Internet, ..request };
     let outcome = rig.sandbox.run(request.clone()).await;
-    assert!(matches!(outcome, Err(Error::Setup { .. })), "without a list: {outcome:?}");
+    assert_matches!(outcome, Err(Error::Setup { .. }), "without a list: {outcome:?}");
 
     let range = |first: [u8; 4], last: [u8; 4]| first.into()..=last.into();
     rig.sandbox.restrict_internet(vec![range([198, 18, 0, 0], [198, 19, 255, 255])]).await.unwrap();
@@ -214,10 +215,10 @@ async fn a_bridge_that_cannot_start_or_that_ends_gives_no_result() {
         }
     };
     let (outcome, ()) = tokio::join!(rig.sandbox.run(request), killing);
-    assert!(matches!(outcome, Err(Error::BridgeLost)), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::BridgeLost));
 
     fs::remove_file("/dev/net/tun").unwrap();
     assert_eq!(rig.sandbox.bridge_refusal().await, None, "no fallback after a success");
     let outcome = rig.sandbox.run(bridged(&rig, "true").1).await;
-    assert!(matches!(outcome, Err(Error::Setup { .. })), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Setup { .. }));
 }

@@ -1,9 +1,13 @@
 //! `Control`: a spawned command is stopped, continued and measured.
 
+use std::assert_matches;
+
 use bbb_sandbox::{Error, Mode, Sandbox, Spawned};
 
-use crate::rig::{Rig, Staged};
-use crate::spawning::{SERVER, call};
+use crate::{
+    rig::{Rig, Staged},
+    spawning::{SERVER, call},
+};
 
 async fn spawn(rig: &Rig, staged: &Staged) -> Spawned {
     rig.sandbox.spawn(staged.script(&rig.sandbox, SERVER)).await.unwrap()
@@ -42,5 +46,5 @@ async fn processor_time_counts_children() {
 async fn without_namespaces_there_is_no_control() {
     let rig = Rig::new(Mode::None).await;
     let mut server = spawn(&rig, &rig.stage()).await;
-    assert!(matches!(server.control.suspend().await, Err(Error::Lost)));
+    assert_matches!(server.control.suspend().await, Err(Error::Lost));
 }

@@ -1,5 +1,6 @@
 //! Devices that the operator offers, and that a command gets when it asks.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -34,7 +35,7 @@ async fn only_a_command_that_asks_sees_a_device() {
     let finished = rig.run(&staged, request.clone()).await;
     assert_eq!((finished.code(), finished.stdout.as_str()), (0, "3\n3\n"), "{finished:?}");
     request.devices = vec!["/dev/full".into()];
-    assert!(matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_))));
+    assert_matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_)));
 }
 
 #[tokio::test]
@@ -49,9 +50,6 @@ async fn a_device_that_actions_cannot_open_stops_the_start() {
             ..Config::new(folder.path().to_owned())
         };
         let error = bbb_sandbox::start(config).await.err().unwrap();
-        assert!(
-            matches!(&error, StartError::Show { what, .. } if what.ends_with(device)),
-            "{error:?}"
-        );
+        assert_matches!(&error, StartError::Show { what, .. } if what.ends_with(device));
     }
 }

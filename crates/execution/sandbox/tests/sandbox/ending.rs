@@ -1,5 +1,6 @@
 //! No process outlives its action, however the action ends.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bbb_sandbox::{Error, Mode, Sandbox, Status};
@@ -89,7 +90,7 @@ async fn a_lost_launcher_is_an_infrastructure_error_and_is_restarted() {
             outcome = rig.sandbox.run(request) => outcome.unwrap_err(),
             () = kill => unreachable!(),
         };
-        assert!(matches!(error, Error::Lost), "{error:?}");
+        assert_matches!(error, Error::Lost);
         until(|| !is_running(&marker)).await;
         assert_eq!(rig.script("echo again").await.stdout, "again\n");
         assert_ne!(rig.sandbox.launcher_process().await, launcher);

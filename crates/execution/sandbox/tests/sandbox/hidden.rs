@@ -1,5 +1,6 @@
 //! The node's own folders and secrets inside folders that actions see.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
@@ -148,10 +149,7 @@ async fn a_folder_that_cannot_be_shown_is_an_error_and_never_a_reason_to_drop_th
             config.hidden = vec![visible.at("bucket")];
         });
         let error = started.await.unwrap_err();
-        assert!(
-            matches!(&error, StartError::Show { what, .. } if what.ends_with(folder)),
-            "{error:?}"
-        );
+        assert_matches!(&error, StartError::Show { what, .. } if what.ends_with(folder));
     }
     set_mode(&visible.at("closed"), 0o755).unwrap();
 }
@@ -162,10 +160,10 @@ async fn a_forbidden_network_is_refused_and_needs_namespaces() {
     let rig = Rig::configured(|config| config.forbids_network = true).await;
     let mut request = rig.stage().script(&rig.sandbox, "true");
     request.network = bbb_sandbox::Network::Host;
-    assert!(matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_))));
+    assert_matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_)));
     let started = start_auto(|config| {
         config.mode = Mode::None;
         config.forbids_network = true;
     });
-    assert!(matches!(started.await, Err(StartError::Config(_))));
+    assert_matches!(started.await, Err(StartError::Config(_)));
 }

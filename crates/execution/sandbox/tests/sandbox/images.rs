@@ -1,5 +1,6 @@
 //! Commands whose root is an unpacked image, and commands with another user.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -61,7 +62,7 @@ async fn links_of_an_image_do_not_lead_to_the_node() {
         symlink("/.folders/0", files.join(name)).unwrap();
         let (_, request) = in_image(&rig, &files, "true");
         let error = rig.sandbox.run(request).await.unwrap_err();
-        assert!(matches!(&error, Error::Setup { what, .. } if what.ends_with(name)), "{error:?}");
+        assert_matches!(&error, Error::Setup { what, .. } if what.ends_with(name));
         fs::remove_file(files.join(name)).unwrap();
     }
     symlink("/.folders/0", files.join("store")).unwrap();
@@ -104,7 +105,7 @@ async fn images_and_users_are_refused_without_namespaces() {
     let (staged, with_image) = in_image(&rig, rig.path(), "true");
     let as_root = Request { user: User { uid: 0, gid: 0 }, ..staged.script(&rig.sandbox, "true") };
     for request in [with_image, as_root] {
-        assert!(matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_))));
+        assert_matches!(rig.sandbox.run(request).await, Err(Error::Invalid(_)));
     }
 }
 
@@ -141,7 +142,7 @@ async fn caches_and_host_folders_are_mounted_through_the_links_of_an_image() {
     assert_eq!(fs::read_to_string(cache.folder.join("a")).unwrap(), "kept\n");
     for target in ["/.folders/0", "/proc/1/cwd"] {
         let outcome = rig.sandbox.run(with_link_to(target).1).await;
-        assert!(matches!(outcome, Err(Error::Setup { .. })), "{target}: {outcome:?}");
+        assert_matches!(outcome, Err(Error::Setup { .. }), "{target}: {outcome:?}");
     }
     assert!(!rig.path().join("files").exists());
 }

@@ -1,5 +1,6 @@
 //! Isolation of actions from the host and from each other.
 
+use std::assert_matches;
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
@@ -215,7 +216,7 @@ async fn invalid_mount_points_are_rejected() {
         let mut request = staged.script(&rig.sandbox, "true");
         request.mount_point = point.into();
         let error = rig.sandbox.run(request).await.unwrap_err();
-        assert!(matches!(error, Error::Invalid(_)), "{point}: {error:?}");
+        assert_matches!(error, Error::Invalid(_), "{point}: {error:?}");
     }
 }
 

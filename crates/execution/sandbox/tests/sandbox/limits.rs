@@ -1,5 +1,6 @@
 //! Resource limits, and races between concurrent actions.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -160,7 +161,7 @@ async fn an_action_that_kills_its_init_is_lost_and_leaves_nothing() {
     let staged = rig.stage();
     let script = format!("(setsid sleep {marker} &); kill -KILL $PPID; sleep {marker}");
     let error = rig.sandbox.run(staged.script(&rig.sandbox, &script)).await.unwrap_err();
-    assert!(matches!(error, Error::Lost), "{error:?}");
+    assert_matches!(error, Error::Lost);
     crate::rig::until(|| !is_running(&marker)).await;
     assert_eq!(rig.script("echo fine").await.stdout, "fine\n");
 }

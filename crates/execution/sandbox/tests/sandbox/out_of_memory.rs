@@ -3,6 +3,7 @@
 //! The tests need the right to create that group. `scripts/kernel-trial` checks the same on cgroup
 //! v2.
 
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -81,7 +82,7 @@ async fn a_kill_by_the_machine_is_an_error_for_its_victim_only() {
         until(|| !bystander.stdout().is_empty()).await;
         for limit in [None, Some(1 << 30)] {
             let ended = machine.run_hog(limit).await;
-            assert!(matches!(ended, Err(Error::OutOfMemory(_))), "{limit:?}: {ended:?}");
+            assert_matches!(ended, Err(Error::OutOfMemory(_)), "{limit:?}: {ended:?}");
         }
         let exit = machine.run_hog(Some(20 << 20)).await.unwrap();
         assert!(exit.out_of_memory, "its own limit is no fault of the machine");
@@ -99,7 +100,7 @@ async fn a_kill_is_noticed_where_control_groups_are_read_only() {
     let read_only = "mount -o remount,bind,ro /sys/fs/cgroup/memory";
     let Some(machine) = SmallMachine::start(read_only).await else { return };
     let ended = machine.run_hog(None).await;
-    assert!(matches!(ended, Err(Error::PossiblyOutOfMemory(_))), "{ended:?}");
+    assert_matches!(ended, Err(Error::PossiblyOutOfMemory(_)));
     // Actions share the limit of the node, and see it.
     let finished = machine.rig.script("cat /sys/fs/cgroup/memory/memory.limit_in_bytes").await;
     assert_eq!(finished.stdout, format!("{}\n", 64 << 20), "{}", finished.stderr);
@@ -112,7 +113,7 @@ async fn a_kill_is_noticed_where_control_groups_are_not_mounted() {
         return;
     };
     let ended = machine.run_hog(None).await;
-    assert!(matches!(ended, Err(Error::PossiblyOutOfMemory(_))), "{ended:?}");
+    assert_matches!(ended, Err(Error::PossiblyOutOfMemory(_)));
     machine.stop().await;
 }
 

@@ -1,5 +1,6 @@
 //! Exit codes, environment, streams and program lookup.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
@@ -59,7 +60,7 @@ async fn output_is_never_appended_to_through_a_link() {
         fs::remove_file(staged.folder.join("stdout")).unwrap();
         symlink(&victim, staged.folder.join("stdout")).unwrap();
         let error = rig.sandbox.run(staged.script(&rig.sandbox, "echo harm")).await.unwrap_err();
-        assert!(matches!(error, Error::Setup { .. }), "{error:?}");
+        assert_matches!(error, Error::Setup { .. });
         assert_eq!(fs::read(&victim).unwrap(), b"");
     }
 }
@@ -137,7 +138,7 @@ async fn requests_that_can_never_be_run_are_refused() {
     bad.push(long);
     for request in bad {
         let error = rig.sandbox.run(request).await.unwrap_err();
-        assert!(matches!(error, Error::Invalid(_)), "{error:?}");
+        assert_matches!(error, Error::Invalid(_));
     }
 }
 
@@ -209,7 +210,7 @@ async fn a_program_that_the_machine_cannot_execute_is_no_failure_of_the_command(
     let request = staged.program(&rig.sandbox, &["./program"]);
     let writing = fs::File::options().append(true).open(&program).unwrap();
     let error = rig.sandbox.run(request.clone()).await.unwrap_err();
-    assert!(matches!(error, Error::Setup { .. }), "{error:?}");
+    assert_matches!(error, Error::Setup { .. });
     drop(writing);
     assert_eq!(rig.run(&staged, request).await.code(), 0);
 }

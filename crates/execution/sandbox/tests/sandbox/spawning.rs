@@ -1,5 +1,6 @@
 //! `Sandbox::spawn`: a command that outlives one request, with pipes to its stdin and stdout.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -138,7 +139,7 @@ async fn wait_reports_a_lost_launcher() {
         let pid = rustix::process::Pid::from_raw(launcher as i32).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
         let error = server.process.wait().await.unwrap_err();
-        assert!(matches!(error, Error::Lost), "{error:?}");
+        assert_matches!(error, Error::Lost);
         assert_end_of_file(&mut server).await;
         until(|| !is_running(&marker)).await;
         assert_eq!(call(&mut spawn_server(&rig).await, "echo again").await, "again");
@@ -153,7 +154,7 @@ async fn wait_reports_a_failed_setup() {
         std::fs::remove_file(staged.folder.join("stderr")).unwrap();
         let mut server = rig.sandbox.spawn(staged.script(&rig.sandbox, SERVER)).await.unwrap();
         let error = server.process.wait().await.unwrap_err();
-        assert!(matches!(error, Error::Setup { .. }), "{error:?}");
+        assert_matches!(error, Error::Setup { .. });
         assert_end_of_file(&mut server).await;
     }
 }

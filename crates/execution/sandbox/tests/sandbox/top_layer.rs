@@ -1,5 +1,6 @@
 //! A FUSE file system above the lower layers, and what happens when it fails.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -76,7 +77,7 @@ async fn a_layer_that_ends_early_is_a_fault_whatever_the_exit_code() {
     let script = "test -e fatal; test -e input || echo wrong";
     let ran = rig.sandbox.run(request(&rig, &staged, script, &Arc::default())).await;
     assert_eq!(staged.stdout(), "wrong\n");
-    assert!(matches!(ran, Err(Error::TopLayer(_))), "{ran:?}");
+    assert_matches!(ran, Err(Error::TopLayer(_)));
 }
 
 #[tokio::test]
@@ -85,6 +86,6 @@ async fn a_sandbox_without_the_device_runs_no_command_that_needs_a_layer() {
     let rig = Rig::configured(|_| {}).await;
     let staged = rig.stage();
     let ran = rig.sandbox.run(request(&rig, &staged, "echo ran", &Arc::default())).await;
-    assert!(matches!(&ran, Err(Error::Setup { what, .. }) if what == "open /dev/fuse"), "{ran:?}");
+    assert_matches!(&ran, Err(Error::Setup { what, .. }) if what == "open /dev/fuse");
     assert_eq!(staged.stdout(), "");
 }
