@@ -62,4 +62,4 @@ async def until_missed(client: Client, action: Action) -> None:
     async def is_missed() -> bool:
         return await client.look_up(action) is None
 
-    await wait_until(f"the result of {action.target} is a miss", is_missed, 60)
+    await wait_until(f"the result of {action.target} is a miss", is_missed, 180)

@@ -20,8 +20,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::{
-    client::{ClusterClient, TaskState},
-    transfers::{LeaseKey, Transfers, read_small},
+    client::{ClusterClient, LeaseKey, TaskState},
+    transfers::{Transfers, read_small},
 };
 
 /// The downloads into the local cache.

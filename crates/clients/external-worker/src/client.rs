@@ -11,6 +11,7 @@ use std::{
 };
 
 use bbb_client::{Connection, RemoteCas, RenewedCredential, WorkerServer};
+use bbb_digest::InstanceName;
 use bbb_reapi::TICKET_HEADER;
 use bbb_scheduler::OperationId;
 use bbb_sync::{Backoff, lock};
@@ -19,13 +20,13 @@ use bbb_work_wire::{
     read,
 };
 use bytes::Bytes;
-use http::{HeaderMap, header::AUTHORIZATION};
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, sleep, timeout},
 };
 
-use crate::{findings::Findings, inline_outputs::InlineOutputs, transfers::LeaseKey};
+use crate::{findings::Findings, inline_outputs::InlineOutputs};
 
 /// How long a question (a request to the node over the stream) is retried. By then the scheduler
 /// has given the task to another worker.
@@ -74,6 +75,15 @@ pub(crate) struct TaskState {
     /// The files of the command's stdout and stderr; `None` unless it is running.
     pub(crate) logs: Option<[PathBuf; 2]>,
     renewed_at: Instant,
+}
+
+/// Names the lease whose ticket a call carries.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct LeaseKey {
+    pub(crate) operation: OperationId,
+    pub(crate) instance: InstanceName,
+    /// The credential of the caller of `run`, if that replaces the ticket.
+    pub(crate) caller: Option<HeaderValue>,
 }
 
 impl ClusterClient {

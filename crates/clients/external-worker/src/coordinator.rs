@@ -21,8 +21,8 @@ use prost::Message as _;
 
 use crate::{
     blobs::{Fetches, LeasedBlobs},
-    client::ClusterClient,
-    transfers::{LeaseKey, Transfers},
+    client::{ClusterClient, LeaseKey},
+    transfers::Transfers,
 };
 
 pub(crate) struct RemoteCoordinator {

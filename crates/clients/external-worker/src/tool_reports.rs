@@ -1,4 +1,5 @@
-//! Sends an external worker's reports about its tools to a node, which passes them on to the leader.
+//! Sends an external worker's reports about its tools to a node, which passes them on to the
+//! leader.
 
 use std::{fmt, sync::Arc, time::Duration};
 

@@ -6,19 +6,17 @@ mod batches;
 use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use bbb_batcher::Batcher;
-use bbb_client::{LocalBlob, RemoteCas};
-use bbb_digest::{Digest, InstanceName};
+use bbb_client::LocalBlob;
+use bbb_digest::Digest;
 use bbb_lifecycle::TaskGroup;
-use bbb_scheduler::OperationId;
 use bbb_store::{Content, Error, Result};
 use bbb_work_wire::proto::{ChunksQuestion, answer::Answer, question::Question};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
-use http::HeaderValue;
 use tokio::{sync::Semaphore, time::timeout};
 
 use self::batches::{ReadBatchKey, WriteBatchKey};
-use crate::client::ClusterClient;
+use crate::client::{ClusterClient, LeaseKey};
 
 /// A larger blob is streamed.
 const MAX_BATCHED_BYTES: u64 = 256 << 10;
@@ -28,21 +26,6 @@ const STORING: &str = "storing a blob in the cluster";
 /// has too many unanswered ones.
 const CONCURRENT_QUESTIONS: usize = 16;
 const CHUNKS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Names the lease whose ticket a call carries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct LeaseKey {
-    pub(crate) operation: OperationId,
-    pub(crate) instance: InstanceName,
-    /// The credential of the caller of `run`, if that replaces the ticket.
-    pub(crate) caller: Option<HeaderValue>,
-}
-
-impl LeaseKey {
-    fn cas(&self, cluster: &Arc<ClusterClient>) -> RemoteCas {
-        cluster.cas(self)
-    }
-}
 
 pub(crate) struct Transfers {
     cluster: Arc<ClusterClient>,
@@ -60,10 +43,10 @@ impl Transfers {
         Self {
             cluster: Arc::clone(cluster),
             reads: Batcher::new(tasks, move |ReadBatchKey(lease, _), digests| {
-                batches::read(lease.cas(&for_reads), digests).boxed()
+                batches::read(for_reads.cas(&lease), digests).boxed()
             }),
             writes: Batcher::new(tasks, move |WriteBatchKey(lease, _), blobs| {
-                batches::write(lease.cas(&for_writes), blobs).boxed()
+                batches::write(for_writes.cas(&lease), blobs).boxed()
             }),
             downloads: Arc::new(Semaphore::new(streams)),
             uploads: Semaphore::new(streams),
@@ -92,7 +75,7 @@ impl Transfers {
         range: Range<u64>,
     ) -> Result<Content> {
         let permit = Arc::clone(&self.downloads).acquire_owned().await.map_err(|_| unanswered())?;
-        let pieces = lease.cas(&self.cluster).read_range(digest, range).await?.into_stream();
+        let pieces = self.cluster.cas(lease).read_range(digest, range).await?.into_stream();
         // The stream owns the permit, so the download counts until the stream is dropped.
         let holding_permit = pieces.inspect(move |_| {
             let _held = &permit;
@@ -130,11 +113,7 @@ impl Transfers {
             return self.writes.submit(&batch_key, (digest, bytes)).await.ok_or_else(unanswered)?;
         }
         let _permit = self.uploads.acquire().await;
-        lease
-            .cas(&self.cluster)
-            .write(digest, &output)
-            .await
-            .map_err(|it| unavailable(STORING, &it))
+        self.cluster.cas(lease).write(digest, &output).await.map_err(|it| unavailable(STORING, &it))
     }
 
     /// Asks the cluster which blobs it lacks. All `digests` must have the same digest function.
@@ -143,7 +122,7 @@ impl Transfers {
         lease: &LeaseKey,
         digests: &[Digest],
     ) -> Result<Vec<Digest>> {
-        let missing = lease.cas(&self.cluster).missing(digests).await;
+        let missing = self.cluster.cas(lease).missing(digests).await;
         missing.map_err(|error| unavailable("looking for blobs in the cluster", &error))
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct Worker {
     pub(crate) differing: ToolIds,
     /// When it last had checked all tools of its pools, by [`Inventory::clock_ms`].
     pub(crate) seen_ms: Option<u64>,
-    /// When one of its files last changed, in Unix milliseconds.
+    /// When one of its files was last found to differ from a used version, in Unix milliseconds.
     pub(crate) updated_ms: u64,
 }
 
@@ -192,14 +192,16 @@ impl OpenInventory {
         let first = Tool { name: tool.name.clone(), version: Vec::new() };
         let versions = self.ids.range(first..).take_while(|(known, _)| known.name == tool.name);
         for (known, &id) in versions {
-            let (now_in, not_in) = if known.version == tool.version {
-                (&mut worker.present, &mut worker.differing)
-            } else {
-                (&mut worker.differing, &mut worker.present)
-            };
-            self.has_changed |= now_in.insert(id);
-            if not_in.remove(id) && tool.name.starts_with('/') {
-                worker.updated_ms = unix_ms;
+            if known.version == tool.version {
+                worker.differing.remove(id);
+                self.has_changed |= worker.present.insert(id);
+            } else if worker.differing.insert(id) {
+                worker.present.remove(id);
+                self.has_changed = true;
+                // The update may have come before any action had used the file.
+                if tool.name.starts_with('/') {
+                    worker.updated_ms = unix_ms;
+                }
             }
             checked.insert(id);
         }

@@ -9,7 +9,7 @@ use std::{
 
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
-use bbb_sync::{lock, wall_clock};
+use bbb_sync::{lock, unix_ms, wall_clock};
 use object_store::ObjectStore;
 use tokio::{
     sync::Notify,
@@ -20,7 +20,6 @@ use crate::{
     inventory::OpenInventory,
     messages::{Answer, Leader, Report},
     stored::Saved,
-    unix_ms,
     verdicts::REPORTED_WITHIN_MS,
 };
 

@@ -24,8 +24,6 @@ mod tests;
 mod verdicts;
 mod versions;
 
-use std::time::SystemTime;
-
 pub use follower::Follower;
 pub use keeper::Keeper;
 pub use messages::{Answer, Leader, Report, Stamp, Tool, ToolList};
@@ -36,7 +34,3 @@ pub use versions::{ARCHITECTURE, DEFAULT_IMAGE, SANDBOX_FLAGS, Versions};
 
 /// The folder of the inventory, in the bucket or in `--cache_dir`.
 pub const FOLDER: &str = "tools/v1";
-
-fn unix_ms(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}

@@ -23,6 +23,8 @@ async fn a_result_is_served_until_the_last_worker_with_its_tools_is_updated() {
     let one = rig.start("one", "").await;
     let two = rig.start("two", "").await;
     let result = one.run(&["gcc"]).await.unwrap();
+    // A toolset that ends before its first report never reaches the inventory.
+    sleep(NOTICED_WITHIN).await;
     for worker in [&one, &two] {
         worker.install("unused", "new");
     }
@@ -65,7 +67,7 @@ async fn a_pool_at_zero_keeps_its_results_whatever_other_pools_have() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_update_during_a_command_leaves_its_result_without_a_stamp() {
+async fn an_update_during_a_command_marks_its_result_as_mixed() {
     let mut rig = Rig::new(Duration::ZERO).await;
     let worker = rig.start("one", "").await;
     worker.run(&["gcc"]).await.unwrap();
@@ -74,7 +76,7 @@ async fn an_update_during_a_command_leaves_its_result_without_a_stamp() {
     {
         let command = worker.begin(&[opened]).await;
         worker.install(updated, "new");
-        assert_eq!(command.finish().await != crate::Stamp::MIXED, has_stamp, "{updated}");
+        assert_eq!(command.finish().await != Stamp::MIXED, has_stamp, "{updated}");
     }
 }
 
@@ -107,6 +109,20 @@ async fn a_difference_names_the_files_and_waits_two_days_for_an_update_despite_r
         |hours| rig.verdicts().difference(&running, wall_clock() + Duration::from_hours(hours));
     assert_eq!(after(47), None);
     assert_eq!(after(49), Some(format!("one and two differ in {}", Rig::name("gcc"))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_before_the_first_use_of_a_file_gets_its_two_days_too() {
+    let mut rig = Rig::new(Duration::ZERO).await;
+    let one = rig.start("one", "").await;
+    rig.start("two", "").await.install("gcc", "new");
+    one.run(&["gcc"]).await.unwrap();
+    sleep(NOTICED_WITHIN).await;
+    let running = BTreeSet::from(["one", "two"]);
+    let after =
+        |hours| rig.verdicts().difference(&running, wall_clock() + Duration::from_hours(hours));
+    assert_eq!(after(47), None);
+    assert!(after(49).is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -180,13 +196,15 @@ fn the_released_sample_opens_whole() {
 #[test]
 fn the_stored_versions_never_change() {
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("file"), "text").unwrap();
+    let file = folder.path().join("file");
+    std::fs::write(&file, "text").unwrap();
+    std::fs::set_permissions(file, std::os::unix::fs::PermissionsExt::from_mode(0o750)).unwrap();
     let versions =
         crate::Versions::new("flags", "docker://a/b@sha256:1", vec![folder.path().into()]);
     let inside = |name: &str| format!("{}/{name}", folder.path().display());
     let hash = |text: &str| blake3::hash(text.as_bytes()).as_bytes()[..16].to_vec();
     for (name, expected) in [
-        (inside("file"), hash("filetext")),
+        (inside("file"), hash("\x40\0\0\0text")),
         (crate::DEFAULT_IMAGE.into(), hash("sha256:1")),
         (inside("absent"), vec![]),
         (inside("../../etc/passwd"), vec![]),

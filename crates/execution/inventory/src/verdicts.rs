@@ -7,12 +7,13 @@ use std::{
     time::SystemTime,
 };
 
+use bbb_sync::unix_ms;
+
 use crate::{
     ARCHITECTURE, SANDBOX_FLAGS,
     inventory::{Inventory, ToolIds},
     messages::Stamp,
     stored::Saved,
-    unix_ms,
 };
 
 /// The leader hears of a result's tools within this time, which also covers the difference of two
@@ -116,8 +117,8 @@ impl Verdicts {
         self.first_changes.get(pool).cloned().unwrap_or(Verdict::Current)
     }
 
-    /// Describes two running workers of one pool whose tools differ, unless either was updated in
-    /// the two days before `now`.
+    /// Describes two running workers of one pool whose tools differ, unless a file of either has
+    /// begun to differ in the two days before `now`.
     pub fn difference(&self, running: &BTreeSet<&str>, now: SystemTime) -> Option<String> {
         let unix_ms = unix_ms(now);
         let inventory = &self.saved.inventory;

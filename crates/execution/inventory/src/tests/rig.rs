@@ -14,7 +14,7 @@ use std::{
 use bbb_dyn_async::dyn_async;
 use bbb_lifecycle::TaskGroup;
 use bbb_sandbox_api::ToolView;
-use bbb_sync::{lock, wall_clock};
+use bbb_sync::{lock, unix_ms, wall_clock};
 use object_store::{
     ObjectStore,
     memory::InMemory,
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 use crate::{
     Answer, CHECK_EVERY, Follower, Keeper, Leader, Report, Reporter, Stamp, ToolRecorder, ToolUse,
-    Verdict, Verdicts, Versions, Viewer, unix_ms,
+    Verdict, Verdicts, Versions, Viewer,
 };
 
 /// What the manual promises.
