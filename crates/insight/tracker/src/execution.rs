@@ -5,20 +5,20 @@
 //! its operation is polled instead, because a watch would keep the scheduler from cancelling it.
 //! `WaitExecution` therefore records nothing, on any node.
 
+mod detached;
+mod finish;
 mod outcome;
 mod phases;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use bbb_build_events::{CallStart, Ingest, RecordedCall, Redaction, Redactor};
 use bbb_digest::Digest;
-use bbb_reapi::{Action, Command, status::Code};
-use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Reuse, Timestamp};
+use bbb_reapi::{Action, Command};
+use bbb_rows::{ActionRow, MissReason, NotReused, Outcome, Timestamp};
 use bbb_scheduler::{
-    ActionKey, Description, DiscardedExecution, Dispatch, OperationFilter, OperationId,
-    OperationState, Page, Stage, Submission,
+    ActionKey, Description, DiscardedExecution, OperationId, OperationState, Stage, Submission,
 };
 use bbb_store::Totals;
 use bbb_sync::lock;
@@ -29,22 +29,13 @@ use self::outcome::OperationOutcome;
 use self::phases::ObservedPhases;
 use crate::action_rows::ActionRows;
 use crate::comparison::ActionFieldHashes;
-use crate::discarded_run;
 use crate::history::MissCause;
 use crate::observer::CacheObserver;
 use crate::queue_cause::{ActionCounts, QueueObserver};
-use crate::request::{ActionRequest, bounded};
+use crate::request::ActionRequest;
 use crate::result;
-use crate::result_summary::ResultSummary;
 use crate::reuse::ReusableResult;
 use crate::shape::{hash, shape};
-
-/// The most executions that are followed without a client. Further ones are recorded as cancelled.
-const MAX_DETACHED: usize = 10_000;
-const POLLS_PER_ROUND: usize = 200;
-/// How long the scheduler may not know an operation, as after a failover, before it is recorded as
-/// cancelled.
-const MAX_TIME_UNKNOWN: Duration = Duration::from_secs(30);
 
 /// The name of the file that follows the output of a call in its events. It is the call's
 /// `Command`, whose variables tell pages what to mask. No page may show it.
@@ -282,165 +273,6 @@ impl Executions {
             call: None,
         }
     }
-
-    /// Asks the scheduler about the next executions without a client.
-    pub(crate) async fn poll_detached(&self, dispatch: &dyn Dispatch) {
-        for id in self.next_to_poll() {
-            let OperationId(operation) = id.operation;
-            // A page of one, after the preceding id, holds this operation if the scheduler knows
-            // it.
-            let page = Page { after: operation.checked_sub(1).map(OperationId), size: 1 };
-            let Ok(listing) =
-                dispatch.list(OperationFilter { instance: None, stage: None }, page).await
-            else {
-                return;
-            };
-            self.handle_poll(
-                id,
-                listing
-                    .operations
-                    .first()
-                    .map(Arc::as_ref)
-                    .filter(|state| state.id == id.operation),
-            );
-        }
-    }
-
-    /// Records the executions whose end this node will not see. They get no status and no exit
-    /// code, because their clients may resume them at other nodes.
-    pub(crate) fn abandon_detached(&self) {
-        let detached = std::mem::take(&mut lock(&self.unfinished).detached);
-        for (id, (_, execution)) in detached {
-            self.finish(
-                id,
-                *execution,
-                Timestamp::now(),
-                OperationOutcome::without_result(Code::Ok as i32),
-            );
-        }
-    }
-
-    fn next_to_poll(&self) -> Vec<RequestId> {
-        let mut unfinished = lock(&self.unfinished);
-        let later = unfinished.detached.keys().filter(|id| Some(**id) > unfinished.last_polled);
-        let next: Vec<_> = later.take(POLLS_PER_ROUND).copied().collect();
-        unfinished.last_polled = next.get(POLLS_PER_ROUND - 1).copied();
-        next
-    }
-
-    /// Handles the answer to a poll. `state` is `None` if the scheduler does not know the
-    /// operation.
-    fn handle_poll(&self, id: RequestId, state: Option<&OperationState>) {
-        let mut unfinished = lock(&self.unfinished);
-        // The client may have come back meanwhile.
-        let Some((seen, execution)) = unfinished.detached.get_mut(&id) else { return };
-        let (at, ending) = match state {
-            Some(state) => {
-                *seen = Instant::now();
-                execution.observe(state);
-                let Stage::Completed { at, end } = &state.stage else { return };
-                (Timestamp::from(*at), Some(end))
-            }
-            None if seen.elapsed() < MAX_TIME_UNKNOWN => return,
-            None => (Timestamp::now(), None),
-        };
-        if let Some((_, execution)) = unfinished.detached.remove(&id) {
-            drop(unfinished);
-            self.finish(
-                id,
-                *execution,
-                at,
-                ending.map_or_else(OperationOutcome::cancelled, OperationOutcome::of),
-            );
-        }
-    }
-
-    /// Starts to poll an execution whose client has left. A duplicate, or one beyond the limit, is
-    /// recorded as cancelled.
-    fn detach(&self, id: RequestId, execution: Box<Execution>) {
-        let mut unfinished = lock(&self.unfinished);
-        let is_duplicate = !execution.created_operation && unfinished.detached.contains_key(&id);
-        let unfollowed = if is_duplicate || unfinished.detached.len() >= MAX_DETACHED {
-            Some(execution)
-        } else {
-            unfinished
-                .detached
-                .insert(id, (Instant::now(), execution))
-                .map(|(_, duplicate)| duplicate)
-        };
-        drop(unfinished);
-        if let Some(execution) = unfollowed {
-            self.finish(id, *execution, Timestamp::now(), OperationOutcome::cancelled());
-        }
-    }
-
-    fn finish(
-        &self,
-        id: RequestId,
-        mut execution: Execution,
-        at: Timestamp,
-        ending: OperationOutcome,
-    ) {
-        execution.compare_with_reuse(&ending, &*self.observer);
-        if let Some(call) = execution.call.take() {
-            ending.end_call(call.0, call.1, execution.row.timeout_us > 0);
-        }
-        let mut overlapping = lock(&self.unfinished).remove(id, &execution);
-        let Execution { key, mut row, client, hashes, mut cause, queue, phases, .. } = execution;
-        for discarded in
-            execution.discarded_executions.iter().filter(|_| row.outcome == Outcome::Executed)
-        {
-            self.rows.recorder.record(discarded_run::row(
-                &key.instance,
-                &row,
-                discarded,
-                &self.redaction,
-            ));
-        }
-        let arrived = row.started();
-        row.ts = at.max(arrived);
-        row.total_us = at.micros_since(arrived);
-        row.status = ending.status.unsigned_abs().into();
-        if ending.is_cached {
-            row.outcome = Outcome::Merged;
-        }
-        let result = ending.result.as_ref();
-        let outputs = result.map(|result| result::fill(&mut row, key.action.function(), result));
-        if row.failed() {
-            let redacted = |text: String| bounded(&self.redaction.text(&text).unwrap_or(text));
-            row.message = redacted(ending.message);
-            row.circumstances =
-                redacted(result::text_of(result, "circumstances").unwrap_or_default());
-        }
-        if row.outcome == Outcome::Merged {
-            row.attempts = 0;
-            return self.rows.record_uncached(key, row, &client, MissReason::Concurrent.into());
-        }
-        if outputs.is_none() {
-            let abandoned = execution.detached_at.filter(|_| row.cancelled());
-            phases.fill(&mut row, abandoned);
-            if abandoned.is_some() {
-                overlapping = execution.overlapped_until_detached;
-            }
-        }
-        // A result proves one attempt, even if no executing state was seen.
-        row.attempts = row.attempts.max(outputs.is_some().into());
-        row.queue_cause = queue.cause(row.queue_us, row.attempts, overlapping);
-        if let Some(outputs) = outputs.filter(|_| hashes.is_some() && !row.is_private()) {
-            if let (MissReason::New, Some(first)) = (cause.reason, outputs.first()) {
-                // A cache hit shows only the outputs that were written. Tests declare more than
-                // those, so an action that seems new is looked up again by its written outputs.
-                let written = shape(&row, outputs.iter().map(|output| output.name.as_str()));
-                let output = bounded(&first.name);
-                let history = self.rows.history();
-                cause = history
-                    .and_then(|history| history.change(key.action, written, &output, hashes))
-                    .unwrap_or(cause);
-            }
-            self.rows.remember(&key, &row, hashes, outputs);
-        }
-        self.rows.record_uncached(key, row, &client, cause);
-    }
 }
 
 impl UnfinishedExecutions {
@@ -471,32 +303,6 @@ impl UnfinishedExecutions {
 }
 
 impl Execution {
-    /// Fills in whether reuse would have served the result that the execution produced, and
-    /// notifies the observer if not.
-    fn compare_with_reuse(&mut self, ending: &OperationOutcome, observer: &dyn CacheObserver) {
-        let has_run =
-            self.row.outcome == Outcome::Executed && ending.status == 0 && !ending.is_cached;
-        if let Some((compared, result)) = self.reusable.take().zip(ending.result.as_ref())
-            && has_run
-        {
-            let (submission, reusable) = *compared;
-            let summary = |result| {
-                ResultSummary::of(submission.key.action, &submission.description.mnemonic, result)
-            };
-            let executed = summary(result);
-            let earlier = summary(&reusable.result);
-            let reuse = if executed.agrees_with(&earlier) {
-                Reuse::Same
-            } else if executed.had_distinct_times != earlier.had_distinct_times {
-                return;
-            } else {
-                observer.reuse_differed(&submission, &reusable, executed);
-                Reuse::Differed
-            };
-            reusable.fill(&mut self.row, reuse);
-        }
-    }
-
     fn observe(&mut self, state: &OperationState) {
         let now = Timestamp::now();
         // Without its client, an operation is not in the queue.
