@@ -173,6 +173,15 @@ async fn compare(
     misses: &[&Request],
 ) -> Result<Vec<MissRow>> {
     let mut tracer = CauseTracer::new(comparer, earlier, all);
+    if !misses.is_empty() {
+        let of_tools = all.misses().filter(|miss| miss.miss_reason == MissReason::Tools);
+        for batch in Vec::from_iter(of_tools.take(MAX_COMPARED)).chunks(CONCURRENT_MISSES) {
+            let outputs = try_join_all(batch.iter().map(|miss| comparer.outputs(miss))).await?;
+            for (miss, outputs) in batch.iter().zip(outputs) {
+                tracer.record_changed_tool(&miss.changed_tool, &outputs);
+            }
+        }
+    }
     let mut rows = Vec::new();
     for batch in misses.chunks(CONCURRENT_MISSES) {
         let reads: Vec<_> =
@@ -222,7 +231,10 @@ fn miss_row(
     if let Some(previous) = previous {
         row.previous = previous.action();
         row.previous_ts = previous.ts;
-        row.baseline = earlier.baseline(miss, previous);
+        // A change of the tools was observed, and not found by a comparison.
+        if reason != MissReason::Tools {
+            row.baseline = earlier.baseline(miss, previous);
+        }
     }
     row
 }

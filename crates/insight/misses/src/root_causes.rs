@@ -3,7 +3,8 @@
 //!
 //! A step is taken only with proof: one version of the generating action wrote the earlier content
 //! of the input, and another wrote the later content. Without that proof the generated file itself
-//! is the cause.
+//! is the cause. An action that has run again for a changed tool has replaced its earlier result,
+//! so its later content suffices.
 //!
 //! A [`Request`] is one recorded cache hit or miss of an action.
 
@@ -71,6 +72,8 @@ pub(crate) struct CauseTracer<'a> {
     /// The root causes of each change of a file from one content to another; `None` if they are
     /// ambiguous or were not found.
     changed_files: HashMap<(Digest, Digest), Option<RootCauses>>,
+    /// For each output of an action that has run because a tool had changed, that tool.
+    changed_tools: HashMap<Digest, Cause>,
     /// For each changed output directory, the build that it was compared with, and its root causes.
     changed_directories: HashMap<String, (&'a str, RootCauses)>,
     /// The root causes of each test, by its label.
@@ -98,6 +101,7 @@ impl<'a> CauseTracer<'a> {
             earlier,
             writers: HashMap::new(),
             changed_files: HashMap::new(),
+            changed_tools: HashMap::new(),
             changed_directories: HashMap::new(),
             tests: HashMap::new(),
             hits_by_folder,
@@ -140,6 +144,13 @@ impl<'a> CauseTracer<'a> {
             }
         }
         Ok(root_causes)
+    }
+
+    /// Notes that an action has written `outputs` anew because `tool` had changed.
+    pub(crate) fn record_changed_tool(&mut self, tool: &str, outputs: &[TreeEntry]) {
+        for content in outputs.iter().filter_map(|output| output.node.digest()) {
+            self.changed_tools.insert(content, Cause::new(CauseKind::Tool, Change::Changed, tool));
+        }
     }
 
     /// Two actions can make the same change to their outputs. If their root causes differ, the
@@ -215,6 +226,9 @@ impl<'a> CauseTracer<'a> {
         };
         if let Some(known) = self.changed_files.get(&(*old, *new)) {
             return Ok(known.clone());
+        }
+        if let Some(tool) = self.changed_tools.get(new).filter(|_| old != new) {
+            return Ok(Some(RootCauses { causes: [tool.clone()].into(), has_more: false }));
         }
         if old == new || !is_generated(&input.path) || depth >= MAX_DEPTH {
             return Ok(None);

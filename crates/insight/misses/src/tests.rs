@@ -35,6 +35,18 @@ async fn follows_generated_inputs_back_to_the_source() {
 }
 
 #[tokio::test]
+async fn follows_generated_inputs_back_to_a_changed_tool() {
+    let (mut cluster, [mut checkout]) = with_users([("dev1", "main")]).await;
+    checkout.compiler = "new";
+    let id = cluster.build(&mut checkout).await;
+    // The six objects, both programs and the archive.
+    assert_eq!(
+        cluster.sentences(&id).await,
+        ["9 actions ran because /usr/bin/cc changed on the workers."]
+    );
+}
+
+#[tokio::test]
 async fn does_not_blame_the_edit_on_another_branch() {
     let (mut cluster, [mut own, mut other]) = with_users([("dev1", "main"), ("dev2", "try")]).await;
     other.edit("src/c0.c", Edit::Code);

@@ -50,6 +50,8 @@ pub(super) struct Checkout {
     pub(super) branch: String,
     pub(super) repo: &'static str,
     pub(super) folder: &'static str,
+    /// The version of the workers' compiler, which only the content of an object shows.
+    pub(super) compiler: &'static str,
     files: BTreeMap<String, String>,
     variables: BTreeMap<String, String>,
     /// The client does not request these again. By output.
@@ -86,6 +88,7 @@ impl Checkout {
             branch: branch.into(),
             repo: "",
             folder: "app",
+            compiler: "",
             files: SOURCES.iter().map(|&path| (path.into(), format!("{path}\n"))).collect(),
             variables: BTreeMap::new(),
             up_to_date: HashMap::new(),
@@ -115,11 +118,12 @@ impl Checkout {
     pub(super) fn spawns(&self) -> HashMap<String, Spawn> {
         let mut files = self.files.clone();
         let mut spawns = HashMap::new();
-        for Step { output, inputs, .. } in steps() {
+        for Step { mnemonic, output, inputs } in steps() {
             let inputs: BTreeMap<_, _> =
                 inputs.iter().map(|path| (path.clone(), files[path].clone())).collect();
             let code: Vec<_> = inputs.values().map(|content| content.lines().next()).collect();
-            let content = format!("{output} {}\n", hash(code));
+            let compiler = if mnemonic == "Compile" { self.compiler } else { "" };
+            let content = format!("{output} {}{compiler}\n", hash(code));
             files.insert(output.clone(), content.clone());
             spawns.insert(output, Spawn { inputs, variables: self.variables.clone(), content });
         }

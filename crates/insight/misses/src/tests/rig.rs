@@ -1,7 +1,7 @@
 //! The fixture of these tests: a real cache, row archive and row index, filled by builds whose
 //! nodes remember no earlier action.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +29,8 @@ pub(super) struct Cluster {
     pub(super) row_writer: RowWriter,
     objects: Arc<InMemory>,
     instances: Arc<Instances>,
-    cached: HashSet<Digest>,
+    /// The content of each cached action's output.
+    cached: HashMap<Digest, String>,
     now: Timestamp,
     tasks: TaskGroup,
     folder: TempDir,
@@ -61,7 +62,7 @@ impl Cluster {
             ),
             objects,
             instances: Arc::new(instances),
-            cached: HashSet::new(),
+            cached: HashMap::new(),
             now: Timestamp(Timestamp::now().0 - 3_600_000_000),
             tasks,
             folder,
@@ -157,7 +158,8 @@ impl Cluster {
             exit_code: Some(0),
             ..lookup.clone()
         };
-        if !self.cached.insert(digest) {
+        let earlier = self.cached.insert(digest, spawn.content.clone());
+        if earlier.as_ref() == Some(&spawn.content) {
             return vec![ActionRow { outcome: Outcome::Hit, ..with_result }];
         }
         let content = Some(self.put(spawn.content.clone().into()).await.to_proto());
@@ -165,10 +167,13 @@ impl Cluster {
             reapi::OutputFile { path: step.output.clone(), digest: content, ..Default::default() };
         let result = ActionResult { output_files: vec![output], ..ActionResult::default() };
         self.stores().action_cache.put(digest, result).await.unwrap();
-        vec![
-            lookup,
-            ActionRow { outcome: Outcome::Executed, miss_reason: MissReason::New, ..with_result },
-        ]
+        let mut run =
+            ActionRow { outcome: Outcome::Executed, miss_reason: MissReason::New, ..with_result };
+        if earlier.is_some() {
+            run.miss_reason = MissReason::Tools;
+            run.changed_tool = "/usr/bin/cc".into();
+        }
+        vec![lookup, run]
     }
 
     async fn put_action(&self, step: &Step, spawn: &Spawn) -> Digest {
