@@ -119,7 +119,8 @@ pub fn remove_if_unused(
 /// The names in a folder, without `.` and `..`.
 pub fn names(folder: &File) -> io::Result<impl Iterator<Item = io::Result<CString>>> {
     let names = Dir::read_from(folder)?.map(|entry| io::Result::Ok(entry?.file_name().to_owned()));
-    Ok(names.filter(|name| !name.as_ref().is_ok_and(|it| matches!(it.to_bytes(), b"." | b".."))))
+    Ok(names
+        .filter(|name| !name.as_ref().is_ok_and(|name| matches!(name.to_bytes(), b"." | b".."))))
 }
 
 /// The next depth, unless that is over the limit.

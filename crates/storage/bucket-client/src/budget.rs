@@ -84,6 +84,8 @@ impl BudgetShare {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -97,7 +99,7 @@ mod tests {
         assert!(budget.ranges.try_take_ahead(1).is_none(), "half is left to those who need it");
         drop(budget.ranges.take(MIN_BYTES / 8).await.unwrap());
         let late = budget.parts.take(1).await;
-        assert!(matches!(late, Err(Error::Unavailable { .. })), "{late:?}");
+        assert_matches!(late, Err(Error::Unavailable { .. }));
         drop(all);
         drop(budget.parts.take(u64::MAX).await.unwrap());
     }

@@ -130,6 +130,8 @@ fn bucket_url(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::tests::environment;
 
@@ -143,7 +145,7 @@ mod tests {
     fn endpoint_must_be_a_server_url() {
         for bad in ["localhost:9000", "ftp://a", "http://", "https://a/b c", "https://a/path"] {
             let error = connect(&settings(bad)).unwrap_err();
-            assert!(matches!(error, BucketError::Endpoint { .. }), "{bad}: {error}");
+            assert_matches!(error, BucketError::Endpoint { .. }, "{bad}: {error}");
         }
         connect(&settings("http://127.0.0.1:9000/")).unwrap();
         let mut hosted = settings("https://storage.example");
@@ -183,6 +185,6 @@ mod tests {
         let file = folder.path().join("file");
         std::fs::write(&file, "").unwrap();
         let error = connect(&BucketSettings::new(BucketLocation::Folder(file))).unwrap_err();
-        assert!(matches!(error, BucketError::Folder { .. }), "{error}");
+        assert_matches!(error, BucketError::Folder { .. }, "{error}");
     }
 }

@@ -69,7 +69,8 @@ async fn hedged<T, E>(
     own: impl Future<Output = Result<T, E>>,
     peers: impl Future<Output = Option<T>>,
 ) -> Result<T, E> {
-    let (mut own, peers) = (pin!(own), pin!(peers));
+    let mut own = pin!(own);
+    let peers = pin!(peers);
     let first = match timeout(HEAD_START, &mut own).await {
         Ok(outcome) => Either::Left((outcome, peers)),
         Err(_) => select(own, peers).await,
@@ -195,7 +196,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn peers_are_asked_only_after_a_failure_or_a_silence_and_the_first_answer_counts() {
-        let (own, failed, peer) = (Ok("own"), Err("failed"), Some("peer"));
+        let own = Ok("own");
+        let failed = Err("failed");
+        let peer = Some("peer");
         for ((own_ms, own), (peer_ms, peer), expected) in [
             ((400, own), (0, peer), (own, 400)),
             ((10, failed), (20, peer), (Ok("peer"), 30)),

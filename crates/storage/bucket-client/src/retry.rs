@@ -235,6 +235,7 @@ fn describe(error: &object_store::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::cell::Cell;
 
     use super::*;
@@ -279,7 +280,7 @@ mod tests {
             || async { Err::<(), _>(server(503, "SlowDown")) },
         );
         let failure = never.await.unwrap_err();
-        assert!(matches!(failure, Failure::Unavailable { tries, .. } if tries > 8), "{failure}");
+        assert_matches!(failure, Failure::Unavailable { tries, .. } if tries > 8, "{failure}");
         assert!(began.elapsed() <= Duration::from_secs(50));
         // A server that never answers does not use up the deadline at once.
         let silent =
@@ -288,7 +289,7 @@ mod tests {
             });
         let failure = silent.await.unwrap_err();
         // Two attempts of 20 seconds, and one in the rest of the 50.
-        assert!(matches!(failure, Failure::Unavailable { tries: 3, .. }), "{failure}");
+        assert_matches!(failure, Failure::Unavailable { tries: 3, .. }, "{failure}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -26,7 +26,7 @@ pub(crate) struct Transport {
 
 impl Transport {
     pub(crate) fn new(mut options: ClientOptions) -> Result<Self, Error> {
-        bbb_crypto::install();
+        bbb_outbound::crypto::install();
         let connector = ReqwestConnector::default();
         let allows_http =
             options.get_config_value(&ClientConfigKey::AllowHttp).is_some_and(|it| it == "true");

@@ -95,6 +95,8 @@ impl Shortfall {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn disk(free_bytes: u64, files: Option<u64>) -> DiskSample {
@@ -137,6 +139,6 @@ mod tests {
     #[test]
     fn missing_folder_is_a_fault_not_a_full_disk() {
         let error = DiskSample::of(Path::new("/nowhere/at/all")).unwrap_err();
-        assert!(matches!(error, Error::Fault { .. }), "{error}");
+        assert_matches!(error, Error::Fault { .. }, "{error}");
     }
 }

@@ -99,8 +99,8 @@ impl IdleMemory {
             let sum =
                 |part: fn(&PoolUsage) -> u64| usages.iter().map(|(it, _)| part(it)).sum::<u64>();
             let reserved_bytes = self.reserved_bytes.load(Ordering::Relaxed);
-            let taken_bytes = reserved_bytes.saturating_add(sum(|it| it.unreserved_bytes));
-            let idle_bytes = sum(|it| it.idle_bytes);
+            let taken_bytes = reserved_bytes.saturating_add(sum(|usage| usage.unreserved_bytes));
+            let idle_bytes = sum(|usage| usage.idle_bytes);
             if self.admits(idle_bytes) && idle_bytes <= self.all_bytes.saturating_sub(taken_bytes) {
                 return;
             }
@@ -129,7 +129,8 @@ mod tests {
     impl IdlePool for Pool {
         fn usage(&self) -> PoolUsage {
             let idle = lock(&self.0);
-            let (idle_bytes, next_to_end) = (20 * idle.len() as u64, idle.last().copied());
+            let idle_bytes = 20 * idle.len() as u64;
+            let next_to_end = idle.last().copied();
             PoolUsage { idle_bytes, unreserved_bytes: 0, next_to_end }
         }
 

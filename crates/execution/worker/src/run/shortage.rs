@@ -87,7 +87,7 @@ impl FinishedCommand {
             }
             Shortage::Disk(excess) => (excess.to_string(), excess.taken(), excess.evidence()),
         };
-        self.met_full_disk = matches!(shortage, Shortage::Disk(DiskExcess { full: Some(_), .. }));
+        self.met_full_disk = matches!(shortage, Shortage::Disk(excess) if excess.is_disk_full());
         let rerun = self.rerun(settings);
         match judge(evidence, self.exit.has_passed(), rerun) {
             Verdict::Fails => self.fail(&shortage),

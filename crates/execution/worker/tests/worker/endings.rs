@@ -5,6 +5,7 @@
 //! not found.
 
 use std::{
+    assert_matches,
     path::Path,
     sync::{Arc, Mutex},
     time::Duration,
@@ -208,7 +209,7 @@ async fn platform_properties_steer_the_sandbox() {
     let rig = Rig::new(Mode::None).await;
     let action = rig.action(Tree::default(), &script, root).await;
     let outcome = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;
-    assert!(matches!(outcome, Outcome::Failed(reason) if reason.contains("InputRoot")));
+    assert_matches!(outcome, Outcome::Failed(reason) if reason.contains("InputRoot"));
 }
 
 #[tokio::test]

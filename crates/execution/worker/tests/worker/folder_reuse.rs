@@ -1,5 +1,6 @@
 //! A reused folder leaks nothing from one action to the next.
 
+use std::assert_matches;
 use std::path::PathBuf;
 
 use bbb_sandbox::Mode;
@@ -72,6 +73,6 @@ async fn folder_is_not_reused_after_the_launcher_died() {
         kill_process(Pid::from_raw(launcher).unwrap(), Signal::KILL).unwrap();
     };
     let (outcome, ()) = tokio::join!(rig.local.execute(task, TaskReporter::to(|_| {})), kill);
-    assert!(matches!(outcome, Outcome::Failed(_)), "{outcome:?}");
+    assert_matches!(outcome, Outcome::Failed(_));
     rig.wait_until_clean().await;
 }

@@ -1,6 +1,6 @@
 //! Inodes, times, modes and extended attributes of inputs are the same on every staging method.
 
-use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _};
+use std::{assert_matches, collections::BTreeSet, fs, os::unix::fs::PermissionsExt as _};
 
 use bbb_digest::Digest;
 use bbb_reapi::proto::reapi::command::EnvironmentVariable;
@@ -119,10 +119,7 @@ async fn duplicates_that_exceed_the_cache_are_refused() {
     let tree = (0..30).fold(Tree::default(), |tree, name| tree.file(&name.to_string(), LARGE));
     let action = rig.action(tree, &command("true", &[]), |_| {}).await;
     let outcome = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;
-    assert!(
-        matches!(&outcome, Outcome::Failed(why) if why.contains("--cache_size")),
-        "{outcome:?}"
-    );
+    assert_matches!(&outcome, Outcome::Failed(why) if why.contains("--cache_size"));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 //! did not stop in time.
 
 use std::{
-    fmt,
+    assert_matches, fmt,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
@@ -198,7 +198,7 @@ async fn shutdown_finishes_running_tasks_but_not_cancelled_ones() {
     until_running(&mut last).await;
     let id = cancelled.current().id;
     fixture.scheduler.cancel(id).await.unwrap();
-    assert!(matches!(end(&mut cancelled).await, End::Failed(_)));
+    assert_matches!(end(&mut cancelled).await, End::Failed(_));
     assert_eq!(fixture.tasks.shut_down(Duration::from_secs(60)).await, 0);
     assert_eq!(exit_code(&end(&mut last).await), 0);
     fixture.rig.wait_until_clean().await;
@@ -219,10 +219,10 @@ async fn a_slot_is_free_only_when_nothing_of_its_task_is_left() {
     let id = first.current().id;
     scheduler.cancel(id).await.unwrap();
     // The client sees the cancellation at once, but the remaining `TaskReporter` holds the slot.
-    assert!(matches!(end(&mut first).await, End::Failed(_)));
+    assert_matches!(end(&mut first).await, End::Failed(_));
     let early = tokio::time::timeout(Duration::from_millis(200), running.recv()).await;
     assert!(early.is_err(), "the slot was given away");
-    assert!(matches!(second.current().stage, Stage::Queued(_)));
+    assert_matches!(second.current().stage, Stage::Queued(_));
     drop(remaining_report);
     drop(running.recv().await.unwrap());
     let id = second.current().id;

@@ -45,35 +45,27 @@ impl RoleChain {
     /// says what is wrong with the settings.
     pub(super) fn of(environment: &AwsEnvironment) -> Result<Option<Self>, String> {
         let mut profile = environment.profile();
-        let mut names = vec![profile.name.clone()];
+        let mut visited = vec![profile.name.clone()];
         let mut roles = Vec::new();
-        loop {
-            let is_source = names.len() > 1;
-            let located = |what: String| {
-                if is_source { format!("source_profile '{}': {what}", profile.name) } else { what }
-            };
+        let settings = loop {
             let settings = profile.read().map_err(|error| error.to_string())?;
-            if let Some((arn, source)) = role_and_source(&settings, is_source) {
-                roles.insert(0, Role::of(arn, &settings).checked().map_err(located)?);
-                // A profile that names itself assumes its role with its own credentials.
-                if source != profile.name {
-                    let is_cycle = names.contains(&source);
-                    names.push(source.clone());
-                    if is_cycle {
-                        return Err(format!(
-                            "source_profile forms a cycle: {}",
-                            names.join(" -> ")
-                        ));
-                    }
-                    profile.name = source;
-                    continue;
-                }
-            }
-            return match SourceCredentials::of(environment, &profile, &settings).map_err(located)? {
-                Some(first) => Ok(Some(Self { first, roles })),
-                None if roles.is_empty() => Ok(None),
-                None => Err(located(settings.why_no_keys())),
+            let Some((arn, source)) = role_and_source(&settings, visited.len() > 1) else {
+                break settings;
             };
+            let role = Role::of(arn, &settings).checked();
+            roles.insert(0, role.map_err(|problem| located(problem, &visited))?);
+            // A profile that names itself assumes its role with its own credentials.
+            if source == profile.name {
+                break settings;
+            }
+            visit(&source, &mut visited)?;
+            profile.name = source;
+        };
+        let first = SourceCredentials::of(environment, &profile, &settings);
+        match first.map_err(|problem| located(problem, &visited))? {
+            Some(first) => Ok(Some(Self { first, roles })),
+            None if roles.is_empty() => Ok(None),
+            None => Err(located(settings.why_no_keys(), &visited)),
         }
     }
 
@@ -99,6 +91,24 @@ impl RoleChain {
             keys = role.assume(services, &keys.keys).await?;
         }
         Ok(keys)
+    }
+}
+
+/// Adds `source` to the `visited` profiles, and fails if it was among them already.
+fn visit(source: &str, visited: &mut Vec<String>) -> Result<(), String> {
+    let is_cycle = visited.iter().any(|name| name == source);
+    visited.push(source.to_owned());
+    if is_cycle {
+        return Err(format!("source_profile forms a cycle: {}", visited.join(" -> ")));
+    }
+    Ok(())
+}
+
+/// Says that `problem` is in the last of the `visited` profiles, unless that is the user's own.
+fn located(problem: String, visited: &[String]) -> String {
+    match visited {
+        [_, .., source] => format!("source_profile '{source}': {problem}"),
+        _ => problem,
     }
 }
 

@@ -5,9 +5,7 @@
 //! the call CreateToken renews it until the login ends.
 
 use std::{
-    fs,
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    fs, io,
     path::PathBuf,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -201,12 +199,8 @@ impl SsoRole {
 
     /// Replaces the file atomically, because the AWS tools and other nodes read it too.
     fn write(&self, token: &CachedToken) -> io::Result<()> {
-        let temporary = self.token_file.with_extension(uuid::Uuid::new_v4().to_string());
-        let mut file =
-            fs::File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        file.write_all(&serde_json::to_vec(&token.0)?)
-            .and_then(|()| fs::rename(&temporary, &self.token_file))
-            .inspect_err(|_| drop(fs::remove_file(&temporary)))
+        let content = serde_json::to_vec(&token.0)?;
+        bbb_textfile::replace(&self.token_file, &content, bbb_textfile::Replacement::default())
     }
 }
 

@@ -26,7 +26,7 @@ async fn write(endpoint: &str, variables: &[(&str, &str)]) -> Result<(), String>
 pub(super) fn self_signed() -> (TlsAcceptor, String) {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();
-    let tls = ServerConfig::builder_with_provider(Arc::new(bbb_crypto::provider()))
+    let tls = ServerConfig::builder_with_provider(Arc::new(bbb_outbound::crypto::provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -1,6 +1,7 @@
 //! The real S3 client against a scripted server that plays the dialects of servers which cannot run
 //! in tests.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bbb_test_bucket::s3::{Dialect, HANG_UP, KEYS, error, listing, serve};
@@ -39,7 +40,7 @@ async fn full_server_that_hangs_up_on_a_large_upload_is_reported_as_full() {
     });
     let store = opened.await;
     let refused = store.put(&Path::from("large"), vec![0; 1 << 20].into()).await;
-    assert!(matches!(refused, Err(Failure::Full(_))), "{refused:?}");
+    assert_matches!(refused, Err(Failure::Full(_)));
     assert_eq!(store.counters.stats().retries, 0);
 }
 
@@ -67,7 +68,7 @@ async fn deletes_one_by_one_after_the_first_refused_bulk_delete() {
         for requests in [1 + 3, 1 + 3 + 3] {
             let keys = three_objects(&store).await;
             assert_eq!(store.delete_all(&keys).await.count, 3);
-            assert!(matches!(store.head(&keys[0]).await, Err(Failure::Missing)));
+            assert_matches!(store.head(&keys[0]).await, Err(Failure::Missing));
             assert_eq!(store.counters.stats().delete, requests);
         }
     }
@@ -85,7 +86,7 @@ async fn denied_key_is_a_refusal_and_the_other_keys_are_deleted() {
     let store = opened.await;
     let deleted = store.delete_all(&three_objects(&store).await).await;
     assert_eq!((deleted.count, deleted.is_unconfirmed), (2, false));
-    assert!(matches!(deleted.failure, Some(Failure::Refused(_))), "{deleted:?}");
+    assert_matches!(deleted.failure, Some(Failure::Refused(_)), "{deleted:?}");
 }
 
 #[tokio::test]
@@ -143,7 +144,7 @@ async fn throttled_delete_deletes_nothing_and_is_not_repeated() {
         let store = open(dialect).await;
         let deleted = store.delete_all(&three_objects(&store).await).await;
         assert_eq!((deleted.count, deleted.is_unconfirmed), (0, is_unconfirmed));
-        assert!(matches!(deleted.failure, Some(Failure::Unavailable { .. })), "{deleted:?}");
+        assert_matches!(deleted.failure, Some(Failure::Unavailable { .. }), "{deleted:?}");
         assert_eq!(store.counters.stats().delete, 1);
         assert!(!store.lacks_bulk_delete.load(Ordering::Relaxed));
     }
@@ -182,5 +183,5 @@ async fn get_decides_after_a_head_with_a_bare_404() {
     let store = open(|request| (request.method == "HEAD").then(|| (404, Bytes::new()))).await;
     let [present, ..] = three_objects(&store).await;
     assert_eq!(store.head(&present).await.unwrap().size, 1);
-    assert!(matches!(store.head(&Path::from("absent")).await, Err(Failure::Missing)));
+    assert_matches!(store.head(&Path::from("absent")).await, Err(Failure::Missing));
 }

@@ -24,53 +24,65 @@ pub struct DiskExcess {
     /// The last measured usage.
     pub(crate) usage: FolderUsage,
     /// The store's size limit, if writes count against one.
-    pub(crate) limit_bytes: Option<u64>,
-    /// Set if the file system was full. Otherwise the store's limit was reached.
-    pub(crate) full: Option<DiskSample>,
-    /// Whether `usage` is that of stdout or stderr, which have a lower limit.
-    is_log: bool,
+    limit_bytes: Option<u64>,
+    cause: Cause,
+}
+
+/// The space that has run out.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    /// Stdout or stderr has reached its own limit.
+    LogLimit,
+    /// The store has reached its size limit.
+    StoreLimit,
+    FullDisk(DiskSample),
 }
 
 impl DiskExcess {
+    /// `full` is set if the file system was full. Otherwise the store's limit was reached.
     pub(super) fn new(
         usage: FolderUsage,
         limit_bytes: Option<u64>,
         full: Option<DiskSample>,
     ) -> Self {
-        Self { usage, limit_bytes, full, is_log: false }
+        Self { usage, limit_bytes, cause: full.map_or(Cause::StoreLimit, Cause::FullDisk) }
     }
 
     /// A stream has reached its limit of `bytes`.
     pub(crate) fn of_log(bytes: u64) -> Self {
-        Self {
-            is_log: true,
-            ..Self::new(FolderUsage { bytes, ..FolderUsage::default() }, None, None)
-        }
+        let usage = FolderUsage { bytes, ..FolderUsage::default() };
+        Self { usage, limit_bytes: None, cause: Cause::LogLimit }
+    }
+
+    /// Whether the file system itself was full.
+    pub(crate) const fn is_disk_full(&self) -> bool {
+        matches!(self.cause, Cause::FullDisk(_))
     }
 
     /// Set if outputs of this length are too much for a store of `limit_bytes`.
     pub(crate) fn of_outputs(bytes: u64, files: u64, limit_bytes: Option<u64>) -> Option<Self> {
         Some(Self::new(FolderUsage { bytes, files, is_incomplete: false }, limit_bytes, None))
-            .filter(|it| it.evidence() == Evidence::OwnLimit)
+            .filter(|excess| excess.evidence() == Evidence::OwnLimit)
     }
 
     /// What helps an action that is at fault.
     pub const fn remedy(&self) -> &'static str {
-        match self.full {
-            _ if self.is_log => "let it print less",
-            Some(_) => "let it write less, or give the workers larger disks",
-            None => "let it write less, or raise --cache_size",
+        match self.cause {
+            Cause::LogLimit => "let it print less",
+            Cause::StoreLimit => "let it write less, or raise --cache_size",
+            Cause::FullDisk(_) => "let it write less, or give the workers larger disks",
         }
     }
 
     /// What shows that the action is the cause, as opposed to this worker being short of space.
     pub(crate) fn evidence(&self) -> Evidence {
         let FolderUsage { bytes, files, .. } = self.usage;
-        let all_files = self.full.and_then(|disk| disk.all_files);
-        if self.is_log
-            || bytes > allowed_bytes(self.limit_bytes)
-            || all_files.is_some_and(|all| is_most(files, all))
-        {
+        let is_at_own_limit = match self.cause {
+            Cause::LogLimit => true,
+            Cause::StoreLimit => false,
+            Cause::FullDisk(disk) => disk.all_files.is_some_and(|all| is_most(files, all)),
+        };
+        if is_at_own_limit || bytes > allowed_bytes(self.limit_bytes) {
             Evidence::OwnLimit
         } else if is_most(bytes, self.offered_bytes()) {
             Evidence::MostOfWorker
@@ -86,38 +98,36 @@ impl DiskExcess {
     }
 
     fn offered_bytes(&self) -> u64 {
-        let disk_bytes = self.full.map(|disk| disk.all_bytes);
-        self.limit_bytes.into_iter().chain(disk_bytes).min().unwrap_or(u64::MAX)
+        let limit_bytes = self.limit_bytes.unwrap_or(u64::MAX);
+        match self.cause {
+            Cause::FullDisk(disk) => limit_bytes.min(disk.all_bytes),
+            Cause::LogLimit | Cause::StoreLimit => limit_bytes,
+        }
     }
 }
 
 impl fmt::Display for DiskExcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let FolderUsage { bytes, files, is_incomplete } = self.usage;
-        if self.is_log {
-            return write!(
-                f,
-                "the action printed more than {}, the limit for stdout and stderr on this worker",
-                format_bytes(bytes)
-            );
-        }
+        let size = format_bytes(bytes);
         let least = if is_incomplete { "at least " } else { "" };
-        write!(f, "the action wrote {least}{} in {files} files, ", format_bytes(bytes))?;
-        match self.full {
-            Some(disk) => {
-                write!(
-                    f,
-                    "and the worker's disk was full: {} were free",
-                    format_bytes(disk.free_bytes)
-                )?;
+        let wrote = format!("the action wrote {least}{size} in {files} files");
+        match self.cause {
+            Cause::LogLimit => write!(
+                f,
+                "the action printed more than {size}, the limit for stdout and stderr on this worker"
+            )?,
+            Cause::StoreLimit if self.evidence() == Evidence::OwnLimit => {
+                write!(f, "{wrote}, more than half of the worker's space")?;
+            }
+            Cause::StoreLimit => write!(f, "{wrote}, and the worker had no more space")?,
+            Cause::FullDisk(disk) => {
+                let free = format_bytes(disk.free_bytes);
+                write!(f, "{wrote}, and the worker's disk was full: {free} were free")?;
                 if disk.all_files.is_some() {
                     write!(f, ", and {} files", disk.free_files)?;
                 }
             }
-            None if self.evidence() == Evidence::OwnLimit => {
-                f.write_str("more than half of the worker's space")?;
-            }
-            None => f.write_str("and the worker had no more space")?,
         }
         match self.limit_bytes {
             Some(limit) => write!(f, " (its --cache_size is {})", format_bytes(limit)),

@@ -6,7 +6,7 @@
 //! which needs root.
 
 use std::{
-    fs,
+    assert_matches, fs,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -122,7 +122,7 @@ async fn last_attempt_without_memory_fails_with_its_output(rig: &Rig, cgroup: &P
     let first = rig.local.execute(rig.task(action), TaskReporter::to(|_| {})).await;
     let names_peak =
         |reason: &str| reason.contains("memory had reached") && !reason.ends_with(" 0 MiB");
-    assert!(matches!(&first, Outcome::Failed(reason) if names_peak(reason)), "{first:?}");
+    assert_matches!(&first, Outcome::Failed(reason) if names_peak(reason));
     let outcome = rig.local.execute(task, TaskReporter::to(|_| {})).await;
     let Outcome::Decided(bytes) = outcome else { panic!("{outcome:?}") };
     let response = reapi::ExecuteResponse::decode(bytes).unwrap();

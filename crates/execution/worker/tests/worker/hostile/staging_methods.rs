@@ -3,7 +3,7 @@
 //! The reflink test creates its own file system, which needs root, `mkfs.btrfs` or `mkfs.xfs`, and
 //! kernel support.
 
-use std::{path::Path, process::Command};
+use std::{assert_matches, path::Path, process::Command};
 
 use bbb_sandbox::Mode;
 use bbb_worker::StagingMethod;
@@ -56,11 +56,9 @@ async fn staging_method_follows_sandbox_mode() {
     assert_eq!(overlays.local.staging_choice().best(), StagingMethod::Overlays);
     let without_sandbox = Rig::new(Mode::None).await;
     let line = without_sandbox.local.staging_choice().to_string();
-    assert!(
-        matches!(
-            without_sandbox.local.staging_choice().best(),
-            StagingMethod::Copies | StagingMethod::Reflinks
-        ),
+    assert_matches!(
+        without_sandbox.local.staging_choice().best(),
+        StagingMethod::Copies | StagingMethod::Reflinks,
         "{line}"
     );
     assert!(line.contains("; no overlays: mounting them requires namespaces"), "{line}");
