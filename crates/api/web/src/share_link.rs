@@ -10,12 +10,14 @@ use bbb_rows::InvocationAttemptId;
 use maud::html;
 use serde::Serialize;
 
-use crate::access::Visitor;
-use crate::error::Error;
-use crate::request::{PageRequest, PageResult};
-use crate::routes::{Handler, Routes};
-use crate::session::{DAY, refuse, with_cookie};
-use crate::urls;
+use crate::{
+    access::Visitor,
+    error::Error,
+    request::{PageRequest, PageResult},
+    routes::{Handler, Routes},
+    session::{DAY, refuse, with_cookie},
+    urls,
+};
 
 const SHARE_COOKIE: &str = "bbb_share";
 
@@ -55,7 +57,8 @@ pub(crate) async fn serve_restricted(request: &PageRequest, handler: &dyn Handle
 
 /// The visitor who presents `token`, if that opens the build `{id}`.
 fn guest(request: &PageRequest, token: &str) -> Option<Visitor> {
-    let (gate, id) = (&request.site.gate, request.param("id"));
+    let gate = &request.site.gate;
+    let id = request.param("id");
     let Some((start, signed)) = token.split_once('_') else {
         return Visitor::from_share_link(gate, token, id, request.now);
     };

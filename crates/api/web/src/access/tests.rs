@@ -1,6 +1,7 @@
 //! Tests of visitors and of the defences for browsers, and a visitor for the tests of other
 //! modules.
 
+use std::assert_matches;
 use std::fmt;
 
 use bbb_access::{AccessRules, Authenticator, Policy};
@@ -123,7 +124,7 @@ fn header_or_session_makes_a_member() {
 fn a_visitor_gets_no_stores_of_a_refused_instance() {
     let visitor = visitor_refused_in("closed");
     assert!(visitor.stores(&"open".parse().unwrap()).is_ok());
-    assert!(matches!(visitor.stores(&"closed".parse().unwrap()), Err(Error::Denied(_))));
+    assert_matches!(visitor.stores(&"closed".parse().unwrap()), Err(Error::Denied(_)));
 }
 
 #[tokio::test]
@@ -139,7 +140,7 @@ async fn stores_need_a_credential_and_are_read_only_for_every_visitor() {
     for visitor in [writer, guest] {
         let cas = visitor.stores(&instance).unwrap().cas;
         let put = cas.put(Digest::empty(Function::Sha256), Vec::new().into()).await;
-        assert!(matches!(put, Err(Error::Denied(_))));
+        assert_matches!(put, Err(Error::Denied(_)));
     }
 }
 

@@ -9,20 +9,21 @@ use std::sync::Arc;
 
 use bbb_build_events::{CaseStatus, File, TestAttempt, TestReport};
 use bbb_digest::Digest;
-use bbb_html::Url;
-use bbb_html::ansi::Screen;
+use bbb_html::{Url, ansi::Screen};
 use bbb_store::ReadOptions;
 use bbb_timeline::Action;
 use bbb_tracker::CALL_COMMAND;
 use futures::TryStreamExt;
 
 use super::invocation::Invocation;
-use crate::access::Visitor;
-use crate::error::{Error, Result};
-use crate::excerpt::{self, Excerpt};
-use crate::memo::{DataVersion, blocking};
-use crate::request::PageRequest;
-use crate::secrets::Secrets;
+use crate::{
+    access::Visitor,
+    error::{Error, Result},
+    excerpt::{self, Excerpt},
+    memo::{DataVersion, blocking},
+    request::PageRequest,
+    secrets::Secrets,
+};
 
 /// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -235,6 +236,8 @@ pub(super) async fn report(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use bbb_digest::Function;
 
     use super::*;
@@ -246,6 +249,6 @@ mod tests {
         let file = |instance| stored_file("log", instance, &Digest::of(Function::Sha256, CONTENT));
         assert_eq!(read(&visitor, &file("open"), 100).await.unwrap(), CONTENT);
         let refused = read(&visitor, &file("closed"), 100).await;
-        assert!(matches!(refused, Err(UnreadableFile::Fault(bbb_store::Error::Denied(_)))));
+        assert_matches!(refused, Err(UnreadableFile::Fault(bbb_store::Error::Denied(_))));
     }
 }

@@ -73,7 +73,7 @@ pub(super) async fn of_file(
     file: File,
 ) -> Result<(File, Secrets)> {
     let has_file = |test: &&Test| {
-        test.attempts.iter().flat_map(|attempt| &attempt.files).any(|it| it.uri == file.uri)
+        test.attempts.iter().flat_map(|attempt| &attempt.files).any(|other| other.uri == file.uri)
     };
     let test = build.events.tests.iter().find(has_file);
     let mut secrets = match test {
@@ -81,20 +81,24 @@ pub(super) async fn of_file(
         None => of_call(request, build).await,
     };
     let failed = &build.events.failed_actions;
-    let writer = failed.iter().find(|it| it.stdout.iter().chain(&it.stderr).any(|it| *it == file));
+    let writer = failed
+        .iter()
+        .find(|action| action.stdout.iter().chain(&action.stderr).any(|stream| *stream == file));
     if build.summary.actions.failed > 0 || test.is_none() {
         let blob = file.blob().map(|(_, digest)| digest);
         let is_writer = |row: &Action| {
-            writer.is_some_and(|it| *it.label == *row.target)
+            writer.is_some_and(|writer| *writer.label == *row.target)
                 || row.logs.iter().any(|(_, log)| Some(*log) == blob)
         };
         let actions = build.actions(&request.site).await?;
-        let mut rows = Vec::from_iter(actions.all.iter().filter(|it| it.failed || is_writer(it)));
+        let mut rows =
+            Vec::from_iter(actions.all.iter().filter(|row| row.failed || is_writer(row)));
         rows.sort_by_key(|row| (!is_writer(row), !row.failed));
         let digests = Vec::from_iter(rows.iter().map(|row| (row.instance.to_string(), row.digest)));
         secrets = secrets.with_actions(request, digests).await;
     }
-    let (events, wanted) = (Arc::clone(&build.events), file.clone());
+    let events = Arc::clone(&build.events);
+    let wanted = file.clone();
     if let Some(targets) = blocking(move || targets_with(&events, &wanted)).await? {
         secrets = with_writers(secrets, request, build, &file, &targets).await?;
     }
@@ -104,15 +108,16 @@ pub(super) async fn of_file(
 
 /// The labels of the targets that list `file` and may have written it. `None` if it is no output.
 fn targets_with(events: &Build, file: &File) -> Option<Vec<String>> {
-    events.file_sets.values().flat_map(|set| &set.files).find(|it| it.uri == file.uri)?;
+    events.file_sets.values().flat_map(|set| &set.files).find(|other| other.uri == file.uri)?;
     // An action writes only below its target's package.
     let may_write = |label: &str| {
         let package = label.split_once("//").and_then(|(_, rest)| rest.split(':').next());
         file.name.contains(package.unwrap_or_default())
     };
-    let targets = (events.targets.iter())
-        .filter(|it| may_write(&it.label) && events.files(&it.outputs).any(|it| it == file));
-    Some(targets.take(MAX_SEARCHED_TARGETS).map(|it| it.label.clone()).collect())
+    let targets = (events.targets.iter()).filter(|candidate| {
+        may_write(&candidate.label) && events.files(&candidate.outputs).any(|output| output == file)
+    });
+    Some(targets.take(MAX_SEARCHED_TARGETS).map(|candidate| candidate.label.clone()).collect())
 }
 
 /// Adds the secrets of the actions that may have written an output of these `targets`: those of
@@ -134,11 +139,11 @@ async fn with_writers(
     let rank = |target: &str, output: &str| {
         let pairs = below_root(output).bytes().zip(file.name.bytes());
         let common_bytes = pairs.take_while(|(one, other)| one == other).count();
-        Reverse((targets.iter().any(|it| it == target), common_bytes))
+        Reverse((targets.iter().any(|label| label == target), common_bytes))
     };
     let mut own = Vec::from_iter(&actions.all);
-    own.sort_by_cached_key(|it| {
-        (below_root(&it.output) != file.name, rank(&it.target, &it.output))
+    own.sort_by_cached_key(|action| {
+        (below_root(&action.output) != file.name, rank(&action.target, &action.output))
     });
     let own = Vec::from_iter(own.iter().map(|row| (row.instance.to_string(), row.digest)));
 
@@ -170,7 +175,9 @@ pub(super) async fn console_copy(
 ) -> Result<Option<File>> {
     let all = &build.events.failed_actions;
     let is_same = |other: &File| other.blob().is_some() && other.blob() == file.blob();
-    let Some(action) = all.iter().find(|it| it.stdout.iter().chain(&it.stderr).any(is_same)) else {
+    let Some(action) =
+        all.iter().find(|action| action.stdout.iter().chain(&action.stderr).any(is_same))
+    else {
         return Ok(None);
     };
     let log = log::console_screen(&request.site, build).await?;

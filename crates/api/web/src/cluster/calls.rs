@@ -9,7 +9,7 @@ use bbb_rows::{CALL_TOOL, Timestamp};
 use bbb_scheduler::OperationState;
 use bbb_timeline::BuildSummary;
 use bbb_tracker::{LiveAction, LiveStage, is_call};
-use maud::html;
+use maud::{Html, html};
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -48,7 +48,9 @@ pub(super) async fn list(
     if limit == 0 {
         return Vec::new();
     }
-    let found = live::search(site, |it| is_call(it) && filter(it), limit).await.actions;
+    let found = live::search(site, |operation| is_call(operation) && filter(operation), limit)
+        .await
+        .actions;
     let since = found.iter().map(|call| Timestamp(call.queued.0 - CLOCK_MARGIN_US)).min();
     if since.is_none() {
         return Vec::new();
@@ -94,4 +96,13 @@ pub(super) fn table(calls: &[LiveCall]) -> Table {
         ]);
     }
     table
+}
+
+/// The tables of calls and actions, or else the sentence `idle`.
+pub(super) fn in_progress(calls: &[LiveCall], actions: &[LiveAction], idle: &str) -> Html {
+    html! {
+        @if !calls.is_empty() { (table(calls)) }
+        @if !actions.is_empty() { (live::table(actions)) }
+        @if calls.is_empty() && actions.is_empty() { p.muted { (idle) } }
+    }
 }

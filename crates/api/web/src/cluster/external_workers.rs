@@ -1,36 +1,21 @@
 //! The table of external workers and the page of one such worker. External workers are not cluster
 //! members, so the data comes from the scheduler's snapshot.
 
-use std::collections::BTreeMap;
-
 use bbb_html::{
     Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, meter, section, status, status_icon,
 };
-use bbb_scheduler::WorkerState;
 use bbb_tracker::LiveAction;
 use maud::html;
 use serde::Serialize;
 
-use super::{calls::LiveCall, nodes::in_progress};
+use super::{
+    calls::{LiveCall, in_progress},
+    state::ExternalWorker,
+};
 use crate::{
     site::{Finding, Notice},
     urls,
 };
-
-/// An attached external worker.
-#[derive(Serialize)]
-pub(super) struct ExternalWorker {
-    /// `NAME@IDENTITY`.
-    pub(super) name: String,
-    pub(super) slots: u32,
-    pub(super) busy_slots: u32,
-    draining: bool,
-    /// Why the scheduler has quarantined the worker; `None` if it is in service.
-    trouble: Option<String>,
-    pools: Vec<String>,
-    /// Without secrets.
-    platform: BTreeMap<String, String>,
-}
 
 #[derive(Serialize)]
 pub(super) struct WorkerView {
@@ -39,24 +24,6 @@ pub(super) struct WorkerView {
     pub(super) findings: Vec<Finding>,
     pub(super) actions: Vec<LiveAction>,
     pub(super) calls: Vec<LiveCall>,
-}
-
-impl From<&WorkerState> for ExternalWorker {
-    fn from(WorkerState { offer, busy, draining, quarantine_reason, .. }: &WorkerState) -> Self {
-        Self {
-            name: offer.name.clone(),
-            slots: offer.slots,
-            busy_slots: *busy,
-            draining: *draining,
-            trouble: quarantine_reason.clone(),
-            pools: offer.platform.pools().map(str::to_owned).collect(),
-            platform: offer
-                .platform
-                .redacted()
-                .map(|(name, value)| (name.into(), value.into()))
-                .collect(),
-        }
-    }
 }
 
 impl ExternalWorker {

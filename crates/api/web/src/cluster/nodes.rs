@@ -11,7 +11,7 @@ use maud::{Html, html};
 use serde::Serialize;
 
 use super::{
-    calls::{self, LiveCall},
+    calls::{self, LiveCall, in_progress},
     external_workers::{self, WorkerView},
     headlines,
     notices::{self, health},
@@ -96,15 +96,6 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         Error::not_found("No such node", detail)
     })?;
     request.respond(&NodeView { node, findings, actions, calls }, draw)
-}
-
-/// The tables of calls and actions, or else the sentence `idle`.
-pub(super) fn in_progress(calls: &[LiveCall], actions: &[LiveAction], idle: &str) -> Html {
-    html! {
-        @if !calls.is_empty() { (calls::table(calls)) }
-        @if !actions.is_empty() { (live::table(actions)) }
-        @if calls.is_empty() && actions.is_empty() { p.muted { (idle) } }
-    }
 }
 
 pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {

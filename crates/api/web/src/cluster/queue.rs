@@ -10,14 +10,19 @@ use bbb_tracker::{LiveAction, is_call};
 use maud::{Html, html};
 use serde::Serialize;
 
-use super::calls::{self, LiveCall};
-use super::state::{ActionQueueSummary, ClusterState};
-use super::{headlines, nodes, notices};
-use crate::error::Error;
-use crate::headline::{self, Headline};
-use crate::listings::{first_non_empty, quiet_link};
-use crate::request::{PageRequest, PageResult};
-use crate::{live, urls};
+use super::{
+    calls::{self, LiveCall},
+    headlines, notices,
+    state::{ActionQueueSummary, ClusterState},
+};
+use crate::{
+    error::Error,
+    headline::{self, Headline},
+    listings::{first_non_empty, quiet_link},
+    live,
+    request::{PageRequest, PageResult},
+    urls,
+};
 
 const MAX_ROWS: usize = 200;
 /// The values of the parameter `stage`, and their labels.
@@ -71,7 +76,7 @@ fn draw(
         @if state.work.running() + state.work.queued() > 0 {
             @if !state.pools.is_empty() { (section("Pools", action_queues_table(&state.pools))) }
             (section_with(&title, stage_switch(stage), html! {
-                (nodes::in_progress(calls, actions, "There are none now."))
+                (calls::in_progress(calls, actions, "There are none now."))
                 @if calls.len().max(actions.len()) == MAX_ROWS { p.muted { "A table has only the first " (MAX_ROWS) "." } }
             }))
         } @else if state.scheduler_answers {

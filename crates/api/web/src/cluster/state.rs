@@ -2,15 +2,15 @@
 //! scheduler's counts. It also draws their heading.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bbb_html::{Nav, Page, Tabs, Url, format};
-use bbb_scheduler::{QueueState, WorkCounts, is_external};
+use bbb_scheduler::{QueueState, WorkCounts, WorkerState, is_external};
 use serde::{Serialize, Serializer};
 use tokio::time::timeout;
 
-use super::{external_workers::ExternalWorker, runners::RunnerSummary};
+use super::runners::RunnerSummary;
 use crate::site::{Finding, NodeSummary, Site};
 
 /// Bounds each read, so that the cluster's pages load while the scheduler or the bucket hangs.
@@ -158,6 +158,39 @@ impl From<&QueueState> for ActionQueueSummary {
             slots: queue.slots,
             oldest_wait_ms: queue.oldest_wait.as_millis() as u64,
             is_asleep: queue.is_asleep,
+        }
+    }
+}
+
+/// An attached external worker.
+#[derive(Serialize)]
+pub(super) struct ExternalWorker {
+    /// `NAME@IDENTITY`.
+    pub(super) name: String,
+    pub(super) slots: u32,
+    pub(super) busy_slots: u32,
+    pub(super) draining: bool,
+    /// Why the scheduler has quarantined the worker; `None` if it is in service.
+    pub(super) trouble: Option<String>,
+    pub(super) pools: Vec<String>,
+    /// Without secrets.
+    pub(super) platform: BTreeMap<String, String>,
+}
+
+impl From<&WorkerState> for ExternalWorker {
+    fn from(WorkerState { offer, busy, draining, quarantine_reason, .. }: &WorkerState) -> Self {
+        Self {
+            name: offer.name.clone(),
+            slots: offer.slots,
+            busy_slots: *busy,
+            draining: *draining,
+            trouble: quarantine_reason.clone(),
+            pools: offer.platform.pools().map(str::to_owned).collect(),
+            platform: offer
+                .platform
+                .redacted()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
         }
     }
 }

@@ -6,8 +6,10 @@
 use bbb_build_events::REDACTED;
 use bbb_store::Error;
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, Fuse};
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream, Fuse},
+};
 use regex::bytes::Regex;
 
 use super::{MAX_VALUE_BYTES, Secrets};
@@ -50,7 +52,8 @@ pub(crate) fn masked(chunks: Chunks, name: &str, secrets: Secrets) -> Chunks {
         if piece.is_empty() {
             return Ok(None);
         }
-        let (rules, is_last) = (mask.clone(), chunks.is_done());
+        let rules = mask.clone();
+        let is_last = chunks.is_done();
         let split = blocking(move || rules.split(piece, is_last)).await;
         let (output, rest) = split
             .map_err(|error| Error::unavailable("masking", std::io::Error::other(error.detail)))?;

@@ -28,13 +28,6 @@ pub enum TurnAway {
     All,
 }
 
-/// The keys of a call at a worker. Both are 0 once its lease is revoked.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CallKeys {
-    pub(super) runner_key: u64,
-    pub(super) job_key: u64,
-}
-
 impl Core {
     /// Leases no further calls, and ends queued ones with [`Failure::NotStarted`], so that their
     /// clients can send them again. Returns whether a call is leased and has not started.

@@ -98,7 +98,10 @@ impl Core {
             spare > 0 && spare > self.jobs.calls(Some(*id), (job, job)).count()
         });
         let best = with_runner.max_by_key(|(_, worker)| {
-            worker.runners_of(job).map(|it| (!it.is_busy, it.job_calls, it.called_ms)).max()
+            worker
+                .runners_of(job)
+                .map(|runner| (!runner.is_busy, runner.job_calls, runner.called_ms))
+                .max()
         });
         let worker = best.map(|(id, _)| id);
         if worker.is_none() && !self.jobs.is_expected(now, job) {
@@ -133,8 +136,9 @@ impl Core {
         let mut spare = BTreeMap::new();
         let mut surplus = BTreeSet::new();
         for (job, seq) in self.jobs.calls(id, (0, u64::MAX)) {
-            let spare =
-                spare.entry(job).or_insert_with(|| worker.map_or(0, |it| it.spare_runners(job)));
+            let spare = spare
+                .entry(job)
+                .or_insert_with(|| worker.map_or(0, |worker| worker.spare_runners(job)));
             match spare.checked_sub(1) {
                 Some(left) => *spare = left,
                 None => surplus.extend([seq]),

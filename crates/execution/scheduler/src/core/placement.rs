@@ -14,12 +14,11 @@ use bbb_sync::OrBug as _;
 use super::{
     Core, Effect, Now, QueueId, WorkerId,
     action_queue::Reservation,
-    calls::CallKeys,
     fair_queue::{Head, OperationSeq},
     health::OVERDUE_MARGIN,
     limits::{AGED_AFTER, AGED_EVERY, MAX_QUEUED_FOR, MAX_RECALLS, phase_limit},
     operation::Phase,
-    worker::{FULL_LOAD, Grant, GrantState, Load, Vacancy},
+    worker::{CallKeys, FULL_LOAD, Grant, GrantState, Load, Vacancy},
 };
 use crate::{AttemptId, Lease, Progress, Staged, ToWorker};
 

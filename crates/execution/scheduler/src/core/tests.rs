@@ -32,6 +32,7 @@ mod warming;
 mod worker_findings;
 mod world;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use proptest::{collection::vec, prelude::*};
@@ -484,7 +485,7 @@ fn worker_wait_keeps_operations_queued_while_workers_scale_up_from_zero() {
         world.kill(worker);
     }
     world.wait(worker_wait + Duration::from_secs(10));
-    assert!(matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_)))));
+    assert_matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_))));
 }
 
 #[test]
@@ -522,7 +523,7 @@ fn failing_worker_backs_off_and_others_are_preferred() {
     let (worker, lease) = world.nth_held(0).unwrap();
     assert_eq!(worker, good);
     world.done(worker, lease, decided());
-    assert!(matches!(world.end(id), Some(End::Decided(_))));
+    assert_matches!(world.end(id), Some(End::Decided(_)));
 }
 
 #[test]
@@ -616,6 +617,6 @@ fn unwatched_work_ends_unless_its_watcher_comes_back() {
             world.core.watched(world.now(), back);
         }
     }
-    assert!(matches!(world.end(gone), Some(End::Failed(Failure::Cancelled(_)))));
+    assert_matches!(world.end(gone), Some(End::Failed(Failure::Cancelled(_))));
     assert!(world.end(back).is_none());
 }

@@ -16,8 +16,8 @@ use std::{
 };
 
 use super::{
-    Now, QueueId, WorkerId, calls::CallKeys, claims::Claims, fair_queue::OperationSeq,
-    health_record::Health, timers::Deadline, worker_findings::Observations,
+    Now, QueueId, WorkerId, claims::Claims, fair_queue::OperationSeq, health_record::Health,
+    timers::Deadline, worker_findings::Observations,
 };
 use crate::{Demand, Lease, Measurement, Platform, RunnerState, WorkerOffer};
 
@@ -111,6 +111,13 @@ pub(super) struct Grant {
     pub(super) since: Duration,
     /// Set once its command has ended.
     pub(super) measured: Option<Measurement>,
+}
+
+/// The keys of a call at a worker. Both are 0 once its lease is revoked.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct CallKeys {
+    pub(super) runner_key: u64,
+    pub(super) job_key: u64,
 }
 
 impl Grant {

@@ -8,7 +8,6 @@ use bbb_sync::OrBug as _;
 
 use super::{
     Core, Effect, LimitReached, Now, WorkerId,
-    calls::CallKeys,
     fair_queue::OperationSeq,
     limits::{
         BACKOFF, EXTERNAL_RECONNECT_GRACE, LAST_WORKER_GRACE, LOST_AFTER, MAX_PREFETCH,
@@ -16,7 +15,7 @@ use super::{
     },
     operation::Leased,
     timers::TimerOwner,
-    worker::{Grant, GrantState, Worker},
+    worker::{CallKeys, Grant, GrantState, Worker},
 };
 use crate::{
     ExecutionState, FromWorker, HeldTask, Lease, MAX_SLOTS, Measurement, Outcome, Progress,

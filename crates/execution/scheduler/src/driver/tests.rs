@@ -1,5 +1,7 @@
 //! Tests of `Scheduler` through the `Dispatch` interface, with a paused clock.
 
+use std::assert_matches;
+
 use bbb_digest::{Digest, Function, InstanceName};
 use bytes::Bytes;
 
@@ -136,7 +138,7 @@ async fn task_of_a_disconnected_worker_is_retried() {
     granted(&mut link).await;
     drop(link);
     group.spawn("worker", work(scheduler.attach(offer(1), Vec::new()).await.unwrap()));
-    assert!(matches!(end(&mut watch).await, End::Decided(_)));
+    assert_matches!(end(&mut watch).await, End::Decided(_));
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,9 +171,9 @@ async fn cancelling_stops_the_task() {
     });
     let id = watch.current().id;
     scheduler.cancel(id).await.unwrap();
-    assert!(matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_))));
+    assert_matches!(end(&mut watch).await, End::Failed(Failure::Cancelled(_)));
     let mut next = scheduler.submit(submission("b")).await.unwrap();
-    assert!(matches!(end(&mut next).await, End::Decided(_)));
+    assert_matches!(end(&mut next).await, End::Decided(_));
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,7 +189,7 @@ async fn unwatched_operation_is_cancelled_after_a_minute() {
     let after = began.elapsed();
     assert!(after >= Duration::from_secs(60) && after < Duration::from_secs(63), "{after:?}");
     let mut found = scheduler.find(id).await.unwrap().unwrap();
-    assert!(matches!(end(&mut found).await, End::Failed(Failure::Cancelled(_))));
+    assert_matches!(end(&mut found).await, End::Failed(Failure::Cancelled(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -240,7 +242,7 @@ async fn merged_operation_is_published_under_each_id() {
     group.spawn("worker", work(scheduler.attach(offer(1), Vec::new()).await.unwrap()));
     for (watch, id) in [(&mut first, 1), (&mut second, 2), (&mut again, 2)] {
         assert_eq!(watch.current().id, OperationId(id));
-        assert!(matches!(end(watch).await, End::Decided(_)));
+        assert_matches!(end(watch).await, End::Decided(_));
         assert_eq!(watch.current().id, OperationId(id));
     }
     let snapshot = scheduler.snapshot().await.unwrap();

@@ -7,11 +7,15 @@
 //! priority is more urgent. `world.leases()` lists the tasks at all workers as (worker, lease).
 //! `decided()` is a final result.
 
-use super::super::{
-    limits::{CLIENT_LEFT_GRACE, UNWATCHED_GRACE, YIELD_CHECK_EVERY},
-    *,
+use std::assert_matches;
+
+use super::{
+    super::{
+        limits::{CLIENT_LEFT_GRACE, UNWATCHED_GRACE, YIELD_CHECK_EVERY},
+        *,
+    },
+    world::{World, decided, submission},
 };
-use super::world::{World, decided, submission};
 use crate::{Absence, End, Failure, Outcome, WorkerOffer};
 
 /// A worker with one slot, and three operations without a watcher: running, prefetched and queued.
@@ -52,7 +56,7 @@ fn waiting_operations_do_not_start_and_are_cancelled_after_a_minute() {
     assert_eq!(world.core.snapshot(world.now()).queued, 0);
     world.wait_alive(UNWATCHED_GRACE / 2);
     for id in rest {
-        assert!(matches!(world.end(id), Some(End::Failed(Failure::Cancelled(_)))));
+        assert_matches!(world.end(id), Some(End::Failed(Failure::Cancelled(_))));
     }
 }
 

@@ -1,13 +1,15 @@
 //! The calls of the subcommand `run`.
 
+use std::assert_matches;
+
 use bbb_platform::run::{CALL, RUNNERS};
 use proptest::{collection::vec, prelude::*};
 
-use super::super::{
-    limits::{LOST_AFTER, RECONNECT_GRACE, RESUBMIT_GRACE},
-    *,
-};
 use super::{
+    super::{
+        limits::{LOST_AFTER, RECONNECT_GRACE, RESUBMIT_GRACE},
+        *,
+    },
     LIMITS, Step, play, step,
     world::{World, decided, submission},
 };
@@ -224,7 +226,7 @@ fn a_running_call_whose_client_has_left_keeps_its_place_for_a_minute() {
     assert!(world.end(left).is_none());
     assert_eq!((world.worker_of(left), world.worker_of(waiting)), (Some(worker), None));
     world.wait_alive(Duration::from_secs(2));
-    assert!(matches!(world.end(left), Some(End::Failed(Failure::Cancelled(_)))));
+    assert_matches!(world.end(left), Some(End::Failed(Failure::Cancelled(_))));
 }
 
 #[test]
@@ -341,7 +343,7 @@ fn a_stopping_worker_keeps_its_call_across_a_reconnect() {
 fn a_call_that_may_have_started_is_never_queued() {
     let (mut world, []) = cluster();
     let id = world.submit(Submission { is_retry: true, ..call(7) }).unwrap();
-    assert!(matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_)))));
+    assert_matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_))));
 }
 
 #[test]
@@ -382,7 +384,7 @@ fn a_call_that_has_started_is_not_repeated() {
         world.begin(worker, lease);
         ending(&mut world, worker, lease);
         join_with_runners(&mut world, 1);
-        assert!(matches!(world.end(id), Some(End::Failed(_))), "{:?}", world.end(id));
+        assert_matches!(world.end(id), Some(End::Failed(_)), "{:?}", world.end(id));
         assert_eq!(world.granted.len(), 1);
     }
 }

@@ -5,11 +5,15 @@
 //! `world.nth_held(0)` is the first task at any worker, as (worker, lease). `world.leases()` lists
 //! the tasks at all workers as (worker, lease). `decided()` is a final result.
 
-use super::super::{
-    limits::{LOST_AFTER, RECONNECT_GRACE},
-    *,
+use std::assert_matches;
+
+use super::{
+    super::{
+        limits::{LOST_AFTER, RECONNECT_GRACE},
+        *,
+    },
+    world::{World, decided, submission},
 };
-use super::world::{World, decided, submission};
 use crate::{End, FromWorker, Outcome, WorkerOffer};
 
 /// Attaches a worker with one slot and this uptime. One that reports none counts as oldest.
@@ -51,7 +55,7 @@ fn a_drain_is_never_an_attempt_however_the_task_ends() {
         }
         let worker = world.join(1, 0);
         world.done(worker, world.leases()[0].1, decided());
-        assert!(matches!(world.end(id), Some(End::Decided(_))));
+        assert_matches!(world.end(id), Some(End::Decided(_)));
         assert_eq!(world.core.retries, Default::default());
     }
 }

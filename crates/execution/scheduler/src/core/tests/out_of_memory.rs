@@ -6,10 +6,14 @@
 //!
 //! `with_memory(world, slots, mib)` attaches a worker.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
-use super::super::{limits::LAST_WORKER_GRACE, *};
-use super::world::{World, decided, submission};
+use super::{
+    super::{limits::LAST_WORKER_GRACE, *},
+    world::{World, decided, submission},
+};
 use crate::{Demand, End, Outcome, Submission, Taken, WorkerOffer, findings::WORKER_FAILING};
 
 const MIB: u64 = 1 << 20;
@@ -134,7 +138,7 @@ fn a_crowded_worker_leaves_the_action_to_a_busy_one_and_gets_a_finding() {
         assert_eq!(Vec::from_iter(blamed.map(|it| &*it.offer.name)), ["w2"]);
         world.finish();
         for id in ids {
-            assert!(matches!(world.end(id), Some(End::Decided(_))), "{:?}", world.end(id));
+            assert_matches!(world.end(id), Some(End::Decided(_)), "{:?}", world.end(id));
         }
     }
 }
@@ -150,5 +154,5 @@ fn a_retry_waits_for_a_larger_worker_but_does_not_fail_without_it() {
     world.kill(large);
     world.wait_alive(LAST_WORKER_GRACE);
     world.done(small, world.leases()[0].1, decided());
-    assert!(matches!(world.end(id), Some(End::Decided(_))));
+    assert_matches!(world.end(id), Some(End::Decided(_)));
 }

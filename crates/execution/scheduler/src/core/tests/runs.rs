@@ -1,7 +1,11 @@
 //! What becomes of a run whose worker fails, and what its client is told.
 
-use super::super::*;
-use super::world::{World, decided, platform, submission};
+use std::assert_matches;
+
+use super::{
+    super::*,
+    world::{World, decided, platform, submission},
+};
 use crate::{
     AttemptId, End, Execution, ExecutionState, Failure, FromWorker, KnownOperation, Measurement,
     Outcome, Submission, WorkerOffer,
@@ -63,10 +67,10 @@ fn a_lost_run_is_published_and_repeated() {
 fn a_command_with_the_network_that_has_ended_is_not_repeated() {
     for loss in LOSSES {
         let (asked, runs) = lose(loss, true, false, false);
-        assert!(matches!(asked, End::Failed(Failure::Unsatisfiable(_))), "{asked:?}");
+        assert_matches!(asked, End::Failed(Failure::Unsatisfiable(_)));
         assert_eq!(runs, [ExecutionState::Failed]);
         let (by_default, _) = lose(loss, true, true, true);
-        assert!(matches!(by_default, End::Failed(Failure::Attempts(_))), "{by_default:?}");
+        assert_matches!(by_default, End::Failed(Failure::Attempts(_)));
     }
 }
 

@@ -1,11 +1,15 @@
 //! Workers that come and go: the slots that an autoscaler is asked for, sleeping pools, and
 //! preemptible workers.
 
-use super::super::{
-    limits::{LAST_WORKER_GRACE, NON_PREEMPTIBLE_WAIT},
-    *,
+use std::assert_matches;
+
+use super::{
+    super::{
+        limits::{LAST_WORKER_GRACE, NON_PREEMPTIBLE_WAIT},
+        *,
+    },
+    world::{World, decided, submission},
 };
-use super::world::{World, decided, submission};
 use crate::{
     Demand, Description, End, Failure, FromWorker, Measurement, Platform, Submission, WorkerOffer,
 };
@@ -216,6 +220,6 @@ fn after_a_restart_of_all_nodes_an_action_waits_for_its_worker() {
         world.wait_alive(Duration::from_secs(29));
         assert_eq!(world.end(id).is_none(), waits);
         world.wait(Duration::from_secs(2));
-        assert!(matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_)))));
+        assert_matches!(world.end(id), Some(End::Failed(Failure::Unsatisfiable(_))));
     }
 }

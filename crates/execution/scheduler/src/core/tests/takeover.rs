@@ -10,6 +10,7 @@
 //! such worker. `fail_over` replaces the scheduler with an empty one. With `submit_known` the
 //! submitter chooses the operation id. `world.known` holds the published states by id.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use proptest::{collection::vec, prelude::*};
@@ -226,7 +227,7 @@ fn new_scheduler_adopts_running_tasks() {
     world.disconnected[0].tasks[1].ended = Some(decided());
     // One operation is resubmitted before the worker attaches, the others after.
     world.resubmit(runs);
-    assert!(matches!(world.known[&runs].stage, Stage::Executing { .. }));
+    assert_matches!(world.known[&runs].stage, Stage::Executing { .. });
     world.wait(RESUBMIT_GRACE / 2);
     let worker = world.return_worker(0).unwrap();
     for id in [ended, joined, waits] {
@@ -245,7 +246,7 @@ fn lost_worker_keeps_its_task_if_it_is_still_queued() {
     let worker = world.join(1, 0);
     world.wait(LOST_AFTER);
     assert!(world.connected.is_empty());
-    assert!(matches!(world.known[&id].stage, Stage::Queued(_)));
+    assert_matches!(world.known[&id].stage, Stage::Queued(_));
     let again = world.return_worker(0).unwrap();
     assert_eq!(world.granted, [(worker, id)], "it was kept");
     assert_eq!(world.connected[&again].tasks.len(), 1);
