@@ -339,6 +339,8 @@ fn web_ui_caller_with(credential: Credential) -> Caller {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn rules(values: &[&str]) -> AccessRules {
@@ -368,7 +370,7 @@ mod tests {
         for (value, survives) in [("old", false), ("new", true)] {
             let cookie = session(&both.sign_in(value, 9).unwrap());
             let caller = both.web_ui_caller(&cookie, 1);
-            assert!(matches!(caller.credential, Credential::Session(_)));
+            assert_matches!(caller.credential, Credential::Session(_));
             assert_eq!(rotated.web_ui_caller(&cookie, 1).credential != Credential::None, survives);
             let link = both.share_link_token(&caller, "one", 9).unwrap();
             assert_eq!(rotated.authenticate_share_link(&link, "one", 1).is_some(), survives);

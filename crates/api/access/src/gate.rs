@@ -332,6 +332,7 @@ impl GateState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fmt;
 
     use bbb_digest::{Digest, Function};
@@ -435,8 +436,8 @@ mod tests {
         let digest = Digest::of(Function::Sha256, b"x");
         assert_eq!(block_on(stores.cas.find_missing(&[digest])).unwrap(), [digest]);
         let refusal = |caller| gate.stores_for(caller, &instance, Rights::STORE_BLOBS).unwrap_err();
-        assert!(matches!(refusal(&reader), Error::Denied(why) if why.contains("may only read")));
-        assert!(matches!(refusal(&unknown), Error::Denied(why) if why.contains("may not use")));
+        assert_matches!(refusal(&reader), Error::Denied(why) if why.contains("may only read"));
+        assert_matches!(refusal(&unknown), Error::Denied(why) if why.contains("may not use"));
         assert!(is_denied(gate.stores(&unknown, &instance)));
         assert!(is_denied(gate.cas_for_splitting(&unknown, &instance)));
     }

@@ -30,8 +30,9 @@ pub(crate) fn may_be_of_web_site(headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
     let is_browser = headers.contains_key(header::ORIGIN)
         || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
-    let is_foreign =
-        |host: &[u8]| Authority::try_from(host).ok().is_none_or(|it| may_be_rebound(&it));
+    let is_foreign = |host: &[u8]| {
+        Authority::try_from(host).ok().is_none_or(|authority| may_be_rebound(&authority))
+    };
     is_browser && headers.get(header::HOST).is_some_and(|host| is_foreign(host.as_bytes()))
 }
 

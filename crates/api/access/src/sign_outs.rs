@@ -31,8 +31,8 @@ impl SignOuts<'_> {
         let (hash, expires) =
             parse(cookie).ok_or_else(|| Error::invalid("that is no session cookie"))?;
         let now = now();
-        let is_own = |it: &&StoredToken| {
-            it.kind == TokenKind::Session && it.name == identity && !it.has_expired(now)
+        let is_own = |token: &&StoredToken| {
+            token.kind == TokenKind::Session && token.name == identity && !token.has_expired(now)
         };
         if self.0.snapshot().revoked.values().filter(is_own).count() >= MAX_SIGN_OUTS {
             return Err(Error::Invalid(format!(
@@ -53,7 +53,8 @@ impl SignOuts<'_> {
     /// An expiry for a new cookie, shortly before `latest`. The cookies of one credential differ
     /// only in their expiry, so it is random, and never that of a cookie that has ended.
     pub(crate) fn unused_expiry(&self, latest: u64) -> u64 {
-        let used: HashSet<_> = self.0.snapshot().revoked.values().map(|it| it.expires).collect();
+        let used: HashSet<_> =
+            self.0.snapshot().revoked.values().map(|revocation| revocation.expires).collect();
         let start = latest.saturating_sub(rand::random_range(0..EXPIRY_SPREAD_SECONDS));
         (0..=start).rfind(|expires| !used.contains(&Some(*expires))).unwrap_or(start)
     }

@@ -2,6 +2,7 @@
 //! letter.
 
 use std::{
+    assert_matches,
     collections::{BTreeMap, HashMap},
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{TcpListener, TcpStream},
@@ -143,8 +144,9 @@ async fn skip_minutes(minutes: u64) {
 
 #[track_caller]
 fn assert_invalid(outcome: Result<Claims, Error>, reason: &str) {
-    assert!(
-        matches!(&outcome, Err(Error::Invalid(text)) if text.contains(reason)),
+    assert_matches!(
+        &outcome,
+        Err(Error::Invalid(text)) if text.contains(reason),
         "{reason}: {outcome:?}"
     );
 }
@@ -230,7 +232,7 @@ async fn an_outage_keeps_the_known_keys_and_calls_no_token_wrong() {
     let rig = Rig::new();
     assert!(rig.accepts('a').await);
     lock(&rig.server).documents.remove("/keys");
-    assert!(matches!(rig.verify('b', json!({})).await, Err(Error::Unavailable(_))));
+    assert_matches!(rig.verify('b', json!({})).await, Err(Error::Unavailable(_)));
     assert!(rig.accepts('a').await);
     rig.publish([public_key('b')]);
     skip_minutes(1).await;

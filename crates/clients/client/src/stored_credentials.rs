@@ -9,7 +9,7 @@
 use std::{
     collections::BTreeSet,
     env, fs,
-    io::{self, Write as _},
+    io::{self},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -284,10 +284,7 @@ fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let write = || {
         let folder = path.parent().context("it has no folder")?;
         fs::create_dir_all(folder)?;
-        // A temporary file has mode 0600, which keeps the secret private after the rename too.
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        file.write_all(content)?;
-        anyhow::Ok(file.persist(path).map(drop)?)
+        anyhow::Ok(bbb_textfile::replace(path, content, bbb_textfile::Replacement::default())?)
     };
     write().with_context(|| format!("cannot write {}", path.display()))
 }
@@ -297,7 +294,7 @@ async fn github_token(url: &str, request_token: &str) -> anyhow::Result<String> 
     struct TokenResponse {
         value: String,
     }
-    bbb_crypto::install();
+    bbb_outbound::crypto::install();
     let mut client = reqwest::Client::builder().no_proxy();
     if let Some(Proxy { uri, authorization, .. }) = Proxy::for_target(&url.parse()?)? {
         let proxy = reqwest::Proxy::all(uri.to_string())?;

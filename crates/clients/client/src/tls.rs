@@ -101,7 +101,7 @@ impl TlsArgs {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.read_authorities()?);
         if !roots.is_empty() {
-            let known = bbb_crypto::provider().signature_verification_algorithms;
+            let known = bbb_outbound::crypto::provider().signature_verification_algorithms;
             verify_server_cert_signed_by_trust_anchor(
                 &own,
                 &roots,
@@ -118,7 +118,7 @@ impl TlsArgs {
     /// # Errors
     /// If a file cannot be read or holds no valid certificate or key.
     pub fn connector(&self) -> anyhow::Result<TlsConnector> {
-        let provider = Arc::new(bbb_crypto::provider());
+        let provider = Arc::new(bbb_outbound::crypto::provider());
         let builder =
             ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let authorities = self.read_authorities()?;

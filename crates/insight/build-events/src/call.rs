@@ -9,14 +9,12 @@ use prost::Message as _;
 use tokio::sync::mpsc;
 
 use crate::{
+    fold::INTERRUPTED_NAME,
     ingest::{Ingest, MessagePiece},
     origin::describes_origin,
     proto::{self, Envelope, Event, Request, StreamId, event::Payload, event_id::Kind},
     sender::Sender,
 };
-
-/// The name of the exit code of a call that was cancelled.
-pub(crate) const INTERRUPTED_NAME: &str = "INTERRUPTED";
 
 /// The name of the exit code of a call whose command ran out of time.
 pub const TIMED_OUT_NAME: &str = "TIMEOUT";
@@ -110,7 +108,9 @@ impl RecordedCall {
             CallEnd::Failed => (OWN_FAILURE, "CLUSTER_FAILURE"),
         };
         let file = |(name, digest): &(&str, Digest)| {
-            let (function, hash, size) = (digest.function(), digest.hex(), digest.size_bytes());
+            let function = digest.function();
+            let hash = digest.hex();
+            let size = digest.size_bytes();
             let blob = format!("{}/blobs/{}/{hash}/{size}", self.instance, function.name());
             let uri = format!("bytestream://cluster/{blob}");
             proto::File { name: (*name).to_owned(), uri, ..Default::default() }
@@ -133,7 +133,8 @@ impl RecordedCall {
 
     fn send(&mut self, envelope: Envelope) {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let (seconds, nanos) = (now.as_secs().cast_signed(), now.subsec_nanos().cast_signed());
+        let seconds = now.as_secs().cast_signed();
+        let nanos = now.subsec_nanos().cast_signed();
         self.last_sequence += 1;
         let ordered = proto::OrderedEvent {
             stream: Some(self.stream.clone()),
@@ -148,7 +149,7 @@ impl RecordedCall {
 
 /// A word as a shell would need it.
 fn quoted(word: String) -> String {
-    let is_plain = |it: char| it.is_alphanumeric() || "-_./:@+,=".contains(it);
+    let is_plain = |character: char| character.is_alphanumeric() || "-_./:@+,=".contains(character);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word;
     }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 pub(crate) use self::entries::{Entries, Entry, OutputSize};
 use self::{convert::millis, memory_limit::MemoryLimit, targets::Targets};
 use crate::{
-    call, chunk,
+    chunk,
     model::{Build, BuildOption, Configuration, Outcome},
     origin,
     proto::{self, Chunk, StoredEvent, event::Payload, event_id::Kind},
@@ -23,6 +23,8 @@ use crate::{
 
 /// Bazel's exit code after Ctrl-C.
 const INTERRUPTED: i32 = 8;
+/// The name of the exit code of a call that was cancelled.
+pub(crate) const INTERRUPTED_NAME: &str = "INTERRUPTED";
 /// The most console output in a model.
 const MAX_LOG_BYTES: usize = 32 << 20;
 
@@ -205,7 +207,7 @@ fn finish(build: &mut Build, finished: proto::Finished) {
     build.outcome = match exit.code {
         0 => Outcome::Passed,
         INTERRUPTED if !build.is_call => Outcome::Cancelled,
-        _ if build.is_call && exit.name == call::INTERRUPTED_NAME => Outcome::Cancelled,
+        _ if build.is_call && exit.name == INTERRUPTED_NAME => Outcome::Cancelled,
         _ => Outcome::Failed,
     };
     build.exit_code = Some(exit.code);

@@ -55,7 +55,7 @@ impl RelayedEvent {
         };
         let with_uri = files
             .into_iter()
-            .map(|it| (File { uri: it.uri.clone(), ..File::default() }, &mut it.uri));
+            .map(|file| (File { uri: file.uri.clone(), ..File::default() }, &mut file.uri));
         with_uri.filter(|(file, _)| file.blob().is_some()).collect()
     }
 

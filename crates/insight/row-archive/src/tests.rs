@@ -1,7 +1,7 @@
 //! Tests of names, of the schedule of compaction and of retention. Those with crashes and an index
 //! are in `bbb-row-index`.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bbb_rows::{ActionRow, AnyRow, InvocationRow, Recorder, RowTable, Timestamp};
 use bytes::Bytes;
@@ -128,7 +128,7 @@ async fn a_file_is_not_replaced_if_another_writer_was_faster() {
     let mut slow = archive.replace(key.clone(), None);
     slow.write(b"slow").await.unwrap();
     archive.put(&key, "fast".into()).await.unwrap();
-    assert!(matches!(slow.commit().await, Err(Error::Changed(_))));
+    assert_matches!(slow.commit().await, Err(Error::Changed(_)));
     assert_eq!(archive.get(&key).await.unwrap(), "fast");
 }
 

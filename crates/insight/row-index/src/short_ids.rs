@@ -25,7 +25,8 @@ impl RowIndex {
         let Some(short) = short_id(invocation) else { return Ok(None) };
         let filter = BuildFilter { id_prefix: Some(short), ..BuildFilter::default() };
         let builds = self.builds(&filter, None, MAX_NAMED).await?.builds;
-        let whole = only_match(typed, builds.into_iter().map(|it| it.row.invocation).collect())?;
+        let whole =
+            only_match(typed, builds.into_iter().map(|build| build.row.invocation).collect())?;
         Ok(whole.map(|id| InvocationAttemptId { invocation: &id, start_ms }.to_string()))
     }
 

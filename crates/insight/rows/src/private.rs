@@ -37,7 +37,7 @@ pub fn is_stand_in(digest: &str) -> bool {
 
 /// `text` with only the start of each hash in it.
 pub fn with_short_hashes(text: &str) -> String {
-    let is_separator = |it: char| !it.is_ascii_hexdigit();
+    let is_separator = |character: char| !character.is_ascii_hexdigit();
     let shortened = |word: &str| {
         let hash = word.trim_end_matches(is_separator);
         let shown = if hash.len() < MIN_HASH_DIGITS { hash } else { short_hash(hash) };

@@ -158,6 +158,7 @@ impl Probe<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use bbb_test_bucket::{Faults, TestBucket};
@@ -181,7 +182,7 @@ mod tests {
         assert_eq!(left.objects[0].location.to_string(), "a/v1/meta/version");
         memory.put(&left.objects[0].location, "something else".into()).await.unwrap();
         let error = probe(&objects, &settings()).await.unwrap_err();
-        assert!(matches!(error, BucketError::Version { .. }), "{error}");
+        assert_matches!(error, BucketError::Version { .. }, "{error}");
     }
 
     #[tokio::test]

@@ -11,7 +11,7 @@ mod results;
 mod shrinking;
 mod trees;
 
-use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
+use std::{assert_matches, fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use bbb_digest::Function;
 use bbb_store::{CasExt as _, Content, ReadOptions, conformance};
@@ -216,7 +216,7 @@ async fn folder_cannot_be_opened_twice() {
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), 1 << 30);
     let second = Disk::open(DiskSettings::new(dir.path(), 1), &TaskGroup::new("second"));
-    assert!(matches!(second, Err(OpenError::InUse(_))), "{second:?}");
+    assert_matches!(second, Err(OpenError::InUse(_)));
     store.close().await;
     Store::open(dir.path(), 1 << 30);
 }

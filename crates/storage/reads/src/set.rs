@@ -185,6 +185,8 @@ impl ReadSet {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -207,7 +209,7 @@ mod tests {
         set.add(["out"], AccessMarks::OUTPUT);
         let select =
             |path: &str| path.split('/').fold(set.select_root(), |at, it| set.select(at, it));
-        assert!(matches!(select("a/read"), PrefetchSelection::Path(_)));
+        assert_matches!(select("a/read"), PrefetchSelection::Path(_));
         assert_eq!(
             [select("a/unread"), select("a/new"), select("b/c")],
             [PrefetchSelection::Nothing; 3]

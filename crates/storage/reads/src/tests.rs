@@ -1,6 +1,6 @@
 //! Tests of which changes to an input tree a read set notices, and of the history of read sets.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{assert_matches, collections::BTreeMap, sync::Arc};
 
 use bbb_digest::{Digest, Function, InstanceName};
 use bbb_reapi::{
@@ -101,12 +101,12 @@ async fn the_stored_fingerprint_never_changes() {
 async fn each_kind_of_entry_is_found_by_its_name() {
     let tree = tree("a=1 b=1 k>a l>b d/a=1").await;
     let named = |name| SubtreeEntry::named(&tree, name);
-    assert!(matches!(named("b"), Some(SubtreeEntry::File(it)) if it.name.as_str() == "b"));
-    assert!(matches!(named("d"), Some(SubtreeEntry::Directory(_))));
+    assert_matches!(named("b"), Some(SubtreeEntry::File(it)) if it.name.as_str() == "b");
+    assert_matches!(named("d"), Some(SubtreeEntry::Directory(_)));
     assert!(named("no").is_none());
     let facts = read_set("d l/below no", AccessMarks::NONE).facts(&tree);
     let facts: Vec<_> = facts.into_iter().skip(1).map(|(_, fact)| fact).collect();
-    assert!(matches!(facts[..], [Fact::Directory(_), Fact::Symlink("b", _), Fact::Absent]));
+    assert_matches!(facts[..], [Fact::Directory(_), Fact::Symlink("b", _), Fact::Absent]);
 }
 
 #[tokio::test]

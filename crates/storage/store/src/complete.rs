@@ -169,6 +169,7 @@ impl<T: ?Sized + fmt::Display> fmt::Debug for Complete<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::mpsc;
 
     use bbb_digest::{Function, InstanceName};
@@ -197,7 +198,7 @@ mod tests {
         let cache = cache.on_incomplete(move |action| report.send(action).unwrap());
         let [action, stdout] = ["action", "stdout"].map(digest);
         let refused = cache.put(action, printing(stdout)).await;
-        assert!(matches!(refused, Err(Error::Incomplete(missing)) if missing == [stdout]));
+        assert_matches!(refused, Err(Error::Incomplete(missing)) if missing == [stdout]);
         blobs.add("stdout");
         assert_eq!(cache.get(action).await.unwrap(), None);
 
@@ -237,7 +238,7 @@ mod tests {
         }
         cache.put(action, printing(blobs.add("stdout"))).await.unwrap();
         blobs.fail_reads();
-        assert!(matches!(cache.get(action).await, Err(Error::Unavailable { .. })));
+        assert_matches!(cache.get(action).await, Err(Error::Unavailable { .. }));
     }
 
     #[tokio::test]

@@ -59,7 +59,9 @@ impl Authenticator {
 
     /// The configured header with whose value the session of `cookie` began.
     pub(super) fn secret_of(&self, cookie: &str, now: u64) -> Option<&SharedSecret> {
-        self.web_ui_secrets().iter().find(|it| it.key.accepts(cookie, TokenPurpose::Session, now))
+        self.web_ui_secrets()
+            .iter()
+            .find(|secret| secret.key.accepts(cookie, TokenPurpose::Session, now))
     }
 
     /// The visitor whose session began with a token or at the issuer.

@@ -1,5 +1,6 @@
 //! Tests of several nodes over one store, and of the stored format.
 
+use std::assert_matches;
 use std::time::SystemTime;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -67,7 +68,7 @@ async fn a_token_without_a_rule_or_with_a_wrong_lifetime_is_not_made() {
         [("cj", None), ("c i", None), ("", None), ("ci", Some("soon")), ("ci", Some("0"))]
     {
         let made = rig.identities.create_token(&Caller::ANONYMOUS, name, lifetime).await;
-        assert!(matches!(made, Err(Error::Invalid(_))), "{name} {lifetime:?}");
+        assert_matches!(made, Err(Error::Invalid(_)), "{name} {lifetime:?}");
     }
 }
 
@@ -81,7 +82,7 @@ async fn known_tokens_outlast_a_failing_store_and_unknown_ones_are_not_called_wr
     // A link to itself makes every read fail.
     std::fs::remove_file(root.join("changed")).unwrap();
     std::os::unix::fs::symlink("changed", root.join("changed")).unwrap();
-    assert!(matches!(rig.name_of(&crate::new_token()).await, Err(Error::Unavailable(_))));
+    assert_matches!(rig.name_of(&crate::new_token()).await, Err(Error::Unavailable(_)));
     assert_eq!(rig.name_of(&token).await.unwrap(), "token:ci");
 }
 

@@ -50,7 +50,8 @@ impl Proof {
 impl Conditions {
     pub(super) fn are_met_by(&self, client: &Tokenless) -> bool {
         let name = client.certificate.as_deref();
-        let is_named = |pattern: &String| name.is_some_and(|it| InstanceSet::matches(pattern, it));
+        let is_named =
+            |pattern: &String| name.is_some_and(|name| InstanceSet::matches(pattern, name));
         self.proof.is_none_or(|proof| proof == client.proof)
             && self.interface.is_none_or(|interface| interface == client.interface)
             && (self.certificates.is_empty() || self.certificates.iter().any(is_named))

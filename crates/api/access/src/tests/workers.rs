@@ -1,5 +1,6 @@
 //! Which actions an external worker gets, and what it can read with a ticket.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bbb_digest::Digest;
@@ -64,7 +65,7 @@ async fn a_ticket_opens_the_inputs_of_its_action_and_nothing_else() {
     let read = async |digest| rig.stores(&worker).cas.get_bytes(digest, 1000).await;
     // A client uploads an evicted directory again.
     let evicted = rig.blobs.remove(root);
-    assert!(matches!(read(root).await, Err(bbb_store::Error::Missing(_))));
+    assert_matches!(read(root).await, Err(bbb_store::Error::Missing(_)));
     rig.blobs.add(evicted);
     for input in inputs {
         read(input).await.unwrap();

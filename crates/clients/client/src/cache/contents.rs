@@ -43,7 +43,7 @@ pub(super) async fn read(
             *item = undated(item.kind.clone());
             saved.paths.cover(path)
         });
-        anyhow::ensure!(saved.paths.iter().all(|it| contents.contains_key(it)), INVALID_ENTRY);
+        anyhow::ensure!(saved.paths.iter().all(|path| contents.contains_key(path)), INVALID_ENTRY);
         if let Some(blob) = &saved.attributes {
             add_attributes(&reader, blob.digest().context(INVALID_ENTRY)?, &mut contents).await?;
         }
@@ -51,7 +51,7 @@ pub(super) async fn read(
         // If this save lies inside an earlier one, every path between the two must be a folder.
         // Otherwise the restore could write through a saved symlink.
         for parent in saved.paths.outermost().flat_map(|path| path.ancestors().skip(1)) {
-            if parent.ancestors().any(|it| all.contains_key(it)) {
+            if parent.ancestors().any(|ancestor| all.contains_key(ancestor)) {
                 let item = all.entry(parent.to_owned()).or_insert(undated(EntryKind::Folder));
                 let reason = || format!("{parent:?} is a folder in only some saves of the key");
                 anyhow::ensure!(item.kind == EntryKind::Folder, RestoreConflict(reason()));

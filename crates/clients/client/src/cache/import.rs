@@ -96,7 +96,7 @@ fn open(source: &str) -> anyhow::Result<(Arc<dyn ObjectStore>, Path)> {
             Path::default(),
         ));
     }
-    bbb_crypto::install();
+    bbb_outbound::crypto::install();
     let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
         Some((name.to_str()?.to_ascii_lowercase(), value.into_string().ok()?))
     };

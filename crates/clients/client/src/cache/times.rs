@@ -58,9 +58,11 @@ fn move_before(mut limit: SystemTime, mut times: Vec<&mut SystemTime>) {
 /// Searches as git does, but needs no git.
 fn checkout_around(folder: &Path) -> Option<PathBuf> {
     let ceilings = env::var_os("GIT_CEILING_DIRECTORIES").unwrap_or_default();
-    let ceilings = Vec::from_iter(env::split_paths(&ceilings).flat_map(|it| it.canonicalize()));
+    let ceilings =
+        Vec::from_iter(env::split_paths(&ceilings).flat_map(|ceiling| ceiling.canonicalize()));
     let folder = folder.canonicalize().ok()?;
-    let is_searched = |path: &&Path| *path == folder || !ceilings.iter().any(|it| it == path);
+    let is_searched =
+        |path: &&Path| *path == folder || !ceilings.iter().any(|ceiling| ceiling == path);
     let mut searched = folder.ancestors().take_while(is_searched);
     searched.find(|path| path.join(".git").exists()).map(Path::to_owned)
 }

@@ -207,7 +207,7 @@ impl TreeWriter {
         let earlier_roots = self.roots.range::<Path, _>((Bound::Unbounded, Bound::Included(path)));
         let below = earlier_roots.rev().find_map(|root| path.strip_prefix(root).ok());
         let is_inside =
-            below.is_some_and(|below| !below.components().any(|it| it == Component::ParentDir));
+            below.is_some_and(|below| !below.components().any(|part| part == Component::ParentDir));
         anyhow::ensure!(is_inside, "{path:?} is outside of the folder that is written");
         let parents = path.ancestors().skip(1);
         let mut missing =

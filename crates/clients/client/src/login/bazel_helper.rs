@@ -23,7 +23,8 @@ impl BazelHelper {
     /// Bazel refuses every command if a helper's scope is no DNS name by the rules of RFC 1123.
     fn of_program(host: &str, program: &str) -> Self {
         let is_label = |label: &str| {
-            !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+            !label.is_empty()
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
         };
         let (option, note) = if host.split('.').all(is_label) {
             (Some(format!("--credential_helper={host}={program}")), String::new())

@@ -56,7 +56,7 @@ impl SentCheckout<'_> {
                 if (folder.is_empty() || folder.ends_with('/')) && !file.is_symlink() {
                     request
                         .unsent_rules
-                        .extend(read(file).map(|it| ([&listed.prefix, folder].concat(), it)));
+                        .extend(read(file).map(|rules| ([&listed.prefix, folder].concat(), rules)));
                 }
             }
         }
@@ -72,7 +72,7 @@ impl SentCheckout<'_> {
         result: &reapi::ActionResult,
     ) -> anyhow::Result<Vec<String>> {
         let [list_path, _] = output_paths(self.checkout);
-        let Some(list) = result.output_files.iter().find(|it| it.path == list_path) else {
+        let Some(list) = result.output_files.iter().find(|file| file.path == list_path) else {
             return Ok(vec!["nothing was applied: the worker has not returned the changes".into()]);
         };
         let list = bbb_reapi::digest(Function::Sha256, &list.digest.clone().unwrap_or_default())?;
@@ -105,7 +105,7 @@ impl SentCheckout<'_> {
 
 /// The value of `core.excludesFile`, or its default.
 fn excludes_file(repository: &Checkout) -> anyhow::Result<PathBuf> {
-    let variable = |name| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let default = || {
         let in_home = || Some(variable("HOME")?.join(".config"));
         variable("XDG_CONFIG_HOME").or_else(in_home).unwrap_or_default().join("git/ignore")

@@ -28,7 +28,9 @@ pub(super) struct UnreadBundle {
 
 /// Divides the positions of a folder's files into groups. Each is a bundle, unless it has only one.
 pub(super) fn groups<'a>(files: impl Iterator<Item = Member<'a>>) -> Vec<Vec<usize>> {
-    let (mut groups, mut current, mut current_bytes) = (Vec::new(), Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut current = Vec::new();
+    let mut current_bytes = 0;
     for (index, file) in files.enumerate() {
         if file.size_bytes > MAX_MEMBER_BYTES {
             groups.push(vec![index]);
@@ -90,7 +92,8 @@ impl MadeBlob for UnreadBundle {
 fn append(folder: &File, member: &Member<'_>, bundle: &mut Vec<u8>) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut file = File::from(rustix::fs::openat(folder, member.name, flags, Mode::empty())?);
-    let (mut filled, end) = (bundle.len(), bundle.len() + member.size_bytes as usize);
+    let mut filled = bundle.len();
+    let end = bundle.len() + member.size_bytes as usize;
     bundle.resize(end + 1, 0);
     while filled < end
         && let count @ 1.. = file.read(&mut bundle[filled..])?
@@ -128,7 +131,8 @@ mod tests {
             );
             HashSet::<_>::from_iter(groups.iter().map(|it| names[it[0]..][..it.len()].concat()))
         };
-        let (before, after) = (bundles(&names[1..]), bundles(&names));
+        let before = bundles(&names[1..]);
+        let after = bundles(&names);
         assert!(after.len() < 200 && after.difference(&before).count() <= 4);
     }
 }

@@ -84,7 +84,7 @@ impl Checkout {
             anyhow::bail!("the current folder's name has a line break");
         };
         let mut addresses =
-            remotes.iter().flatten().map(|it| spelling::repository(it).into_owned());
+            remotes.iter().flatten().map(|remote| spelling::repository(remote).into_owned());
         Ok(Self {
             root: root.into(),
             git_folder: git_folder.into(),
@@ -94,10 +94,11 @@ impl Checkout {
             commit,
             head,
             // An address that is not understood keeps its user and password.
-            repository: addresses.find(|it| it.starts_with("http") && !it.contains(['@', '?'])),
+            repository: addresses
+                .find(|address| address.starts_with("http") && !address.contains(['@', '?'])),
             local_origin: remotes.iter().flatten().find_map(|remote| {
                 Some(remote.trim_start_matches("file://").to_owned())
-                    .filter(|it| it.starts_with('/'))
+                    .filter(|path| path.starts_with('/'))
             }),
             is_submodule,
         })
@@ -111,7 +112,9 @@ impl Checkout {
 
     pub(super) fn branch(&self) -> Option<String> {
         let of_ci = || {
-            CI_BRANCH_VARIABLES.iter().find_map(|it| env::var(it).ok().filter(|it| !it.is_empty()))
+            CI_BRANCH_VARIABLES
+                .iter()
+                .find_map(|name| env::var(name).ok().filter(|branch| !branch.is_empty()))
         };
         self.head.as_deref().map(|head| spelling::branch(head).to_owned()).or_else(of_ci)
     }

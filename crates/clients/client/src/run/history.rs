@@ -90,13 +90,14 @@ impl<'a> History<'a> {
             related_branches(&all, checkout.head.as_deref(), ci_bases);
         let shallow =
             fs::read_to_string(checkout.common_folder.join("shallow")).unwrap_or_default();
-        other_branches
-            .retain(|it| it.target.is_empty() && it.name.starts_with("refs/remotes/origin/"));
+        other_branches.retain(|branch| {
+            branch.target.is_empty() && branch.name.starts_with("refs/remotes/origin/")
+        });
         other_branches.truncate(MAX_OTHER_BRANCHES);
         let memo = Memo::of(&checkout.git_folder);
         let mut plan = Plan::default();
         if let Some(head) = &checkout.commit {
-            let tips = BTreeSet::from_iter(branches.iter().map(|it| it.object.clone()));
+            let tips = BTreeSet::from_iter(branches.iter().map(|branch| branch.object.clone()));
             let key = ["plan", head, &all, &shallow, &String::from_iter(tips.iter().cloned())];
             let make = || Ok(serde_json::to_vec(&Plan::make(checkout, head, tips)?)?);
             plan = serde_json::from_slice(&memo.get(&key, make)?)?;
@@ -179,7 +180,9 @@ impl<'a> History<'a> {
             ("hooks/.keep".to_owned(), String::new()),
             ("info/exclude".to_owned(), String::new()),
         ];
-        texts.extend(Some(("shallow".into(), self.shallow.clone())).filter(|it| !it.1.is_empty()));
+        texts.extend(
+            Some(("shallow".into(), self.shallow.clone())).filter(|file| !file.1.is_empty()),
+        );
         // Unlike a packed one, such a file replaces what an earlier command has committed.
         for Reference { object, name, target, .. } in &self.branches {
             let text = if target.is_empty() { object.clone() } else { format!("ref: {target}") };
@@ -206,7 +209,8 @@ impl<'a> History<'a> {
         listed: &ListedRepository,
         withheld: &BTreeSet<String>,
     ) -> anyhow::Result<Vec<String>> {
-        let (mut in_index, mut trees) = (HashSet::new(), IndexTrees::new(self.checkout.format));
+        let mut in_index = HashSet::new();
+        let mut trees = IndexTrees::new(self.checkout.format);
         for entry in listed.tracked() {
             let entry = entry?;
             if !entry.flags.skips_worktree && entry.mode != mode::SUBMODULE {
@@ -296,7 +300,7 @@ impl Plan {
         let mut snapshots = tips.clone();
         for tip in tips.iter().filter(|tip| *tip != head) {
             // There is none in a shallow clone that ends before it.
-            snapshots.extend(text(&["merge-base", head, tip]).map(|it| it.trim().to_owned()));
+            snapshots.extend(text(&["merge-base", head, tip]).map(|base| base.trim().to_owned()));
         }
         let with_parents = text(&["rev-parse", head, &format!("{head}^@")])?;
         snapshots.extend(with_parents.lines().map(str::to_owned));
@@ -309,7 +313,10 @@ impl Plan {
             tags: text(&list_tags)?,
             tips,
             snapshots,
-            anchor: ancestors.lines().find(|it| it.starts_with(ANCHOR_PREFIX)).map(str::to_owned),
+            anchor: ancestors
+                .lines()
+                .find(|line| line.starts_with(ANCHOR_PREFIX))
+                .map(str::to_owned),
             abbreviation: Some(text(&["rev-parse", "--short", head])?.trim().len()),
         })
     }
@@ -324,24 +331,25 @@ fn related_branches(
 ) -> (Vec<Reference>, Vec<Reference>) {
     let parse = |line: &str| {
         let mut fields = line.split(' ').map(str::to_owned);
-        let (object, name) = (fields.next()?, fields.next()?);
+        let object = fields.next()?;
+        let name = fields.next()?;
         Some(Reference { object, name, target: fields.next()?, upstream: fields.next()? })
     };
     let references = Vec::from_iter(all.lines().filter_map(parse));
-    let is_default = |it: &Reference| branch_name(&it.name) == Some("HEAD");
-    let defaults = references.iter().filter(|it| is_default(it));
-    let mut names = Vec::from_iter(defaults.filter_map(|it| branch_name(&it.target)));
+    let is_default = |reference: &Reference| branch_name(&reference.name) == Some("HEAD");
+    let defaults = references.iter().filter(|reference| is_default(reference));
+    let mut names = Vec::from_iter(defaults.filter_map(|default| branch_name(&default.target)));
     if names.is_empty() {
         names.extend(USUAL_DEFAULTS);
     }
-    let current = references.iter().find(|it| Some(&*it.name) == head);
+    let current = references.iter().find(|reference| Some(&*reference.name) == head);
     names.extend(head.and_then(branch_name));
-    names.extend(current.and_then(|it| branch_name(&it.upstream)));
+    names.extend(current.and_then(|current| branch_name(&current.upstream)));
     let names = BTreeSet::from_iter(names.into_iter().map(str::to_owned).chain(bases));
     let is_named = |name: &str| branch_name(name).is_some_and(|name| names.contains(name));
-    references
-        .into_iter()
-        .partition(|it| is_named(if it.target.is_empty() { &it.name } else { &it.target }))
+    references.into_iter().partition(|reference| {
+        is_named(if reference.target.is_empty() { &reference.name } else { &reference.target })
+    })
 }
 
 /// `main` for `refs/heads/main` and for `refs/remotes/origin/main`.

@@ -99,7 +99,7 @@ fn checkout_id(git_folder: &Path) -> String {
         // Of two first calls, both read the file that was written first.
         let _exists = state_file::create(&path, &rand::random::<[u8; 16]>());
     }
-    let place = git_folder.metadata().map(|it| [it.dev(), it.ino()]).unwrap_or_default();
+    let place = git_folder.metadata().map(|found| [found.dev(), found.ino()]).unwrap_or_default();
     let parts = [
         &*fs::read(path).unwrap_or_default(),
         boot_id().as_bytes(),

@@ -155,12 +155,12 @@ pub(super) fn cluster_folders<'a>(
 }
 
 pub(super) fn is_below(folders: &BTreeSet<String>, path: &str) -> bool {
-    folders.iter().any(|it| it == path || it.ends_with('/') && path.starts_with(it))
+    folders.iter().any(|folder| folder == path || folder.ends_with('/') && path.starts_with(folder))
 }
 
 /// Git lists another repository with a slash at its end.
 fn untracked_files(paths: &str) -> Vec<String> {
-    let is_fetched = |path: &str| path.rsplit('/').skip(1).any(|it| BAZEL_LINKS.contains(&it));
+    let is_fetched = |path: &str| path.rsplit('/').skip(1).any(|name| BAZEL_LINKS.contains(&name));
     let paths = paths.split_terminator('\0');
     paths.filter(|path| !path.ends_with('/') && !is_fetched(path)).map(str::to_owned).collect()
 }
@@ -168,7 +168,7 @@ fn untracked_files(paths: &str) -> Vec<String> {
 fn text_of(prefix: &str, records: Vec<u8>) -> anyhow::Result<String> {
     String::from_utf8(records).map_err(|error| {
         let mut records = error.as_bytes().split(|byte| *byte == 0);
-        let record = records.find(|it| str::from_utf8(it).is_err()).unwrap_or_default();
+        let record = records.find(|record| str::from_utf8(record).is_err()).unwrap_or_default();
         let name = record.rsplit(|byte| *byte == b'\t').next().unwrap_or_default();
         anyhow::anyhow!(
             "the name {prefix}{} is not UTF-8; rename or ignore it",

@@ -47,7 +47,8 @@ impl Memo {
 
     /// Removes the values that no call has used lately.
     pub(super) fn prune(&self) {
-        for path in fs::read_dir(&self.0).into_iter().flatten().flatten().map(|it| it.path()) {
+        for path in fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path())
+        {
             if crate::age(&path).is_some_and(|age| age > LIFETIME) {
                 let _ = fs::remove_file(path);
             }
@@ -56,7 +57,8 @@ impl Memo {
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut value) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut value = Vec::new();
     file.read_to_end(&mut value)?;
     // In a read-only folder, nothing is pruned either.
     let _ = file.set_modified(SystemTime::now());

@@ -51,8 +51,9 @@ impl EarlierFiles {
         while let Some(path) = pending.pop() {
             match stamp_unless_folder(&path) {
                 Some(stamp) => drop(earlier.stamps.insert(path, stamp)),
-                None => pending
-                    .extend(path.read_dir().into_iter().flatten().flatten().map(|it| it.path())),
+                None => pending.extend(
+                    path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()),
+                ),
             }
         }
         earlier

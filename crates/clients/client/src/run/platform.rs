@@ -15,7 +15,7 @@ pub(super) fn parse(text: &str) -> Result<(&'static str, String), &'static str> 
     let name = [ARCH, POOL, MEMORY].into_iter().find(|known| known.eq_ignore_ascii_case(name));
     let name = name.ok_or("the name must be Arch, Pool or memory")?;
     let value = value.trim();
-    if name == MEMORY && decimal::bytes(value).is_none_or(|it| it.ceil() < MIN_MEMORY_BYTES) {
+    if name == MEMORY && decimal::bytes(value).is_none_or(|bytes| bytes.ceil() < MIN_MEMORY_BYTES) {
         return Err("give at least 16MiB, as in memory=8GiB");
     }
     if value.is_empty() || value.contains(char::is_control) {

@@ -98,7 +98,8 @@ impl CallRecord {
             ("HOST", Some(host)),
             ("ROLE", ci_job::is_ci().then(|| "CI".to_owned())),
         ];
-        let pairs = pairs.map(|(key, value)| (key, value.filter(|it| it.len() <= MAX_VALUE_BYTES)));
+        let pairs =
+            pairs.map(|(key, value)| (key, value.filter(|text| text.len() <= MAX_VALUE_BYTES)));
         let value = HeaderValue::try_from(serde_urlencoded::to_string(pairs)?)?;
         Ok(HeaderMap::from_iter([(HeaderName::from_static(CALL_ORIGIN_HEADER), value)]))
     }

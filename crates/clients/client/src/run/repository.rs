@@ -53,7 +53,10 @@ pub(super) fn git_files(
         let lacks_blob = |Exception { entry, file }: &&Exception| {
             *file != SentFile::Same && entry.mode != mode::SUBMODULE && !entry.flags.skips_worktree
         };
-        let changed = exceptions.iter().filter(lacks_blob).map(|it| it.entry.object.to_string());
+        let changed = exceptions
+            .iter()
+            .filter(lacks_blob)
+            .map(|exception| exception.entry.object.to_string());
         let changed = Vec::from_iter(changed);
         let settings = settings.text()?;
         let has_fetched = is_partial_clone(&settings) && history.fetch_changes();
@@ -67,8 +70,9 @@ pub(super) fn git_files(
         }
         let path = format!("{CHECKOUT}/{}", listed.prefix).trim_end_matches('/').to_owned();
         sent.iter_mut().for_each(|(name, _)| *name = format!("{path}/.git/{name}"));
-        let is_sent =
-            |it: &&String| !is_below(&listing.withheld, &format!("{}{it}", listed.prefix));
+        let is_sent = |sent_path: &&String| {
+            !is_below(&listing.withheld, &format!("{}{sent_path}", listed.prefix))
+        };
         let untracked = listed.untracked.iter().filter(is_sent).cloned().collect();
         Ok((Repository { path, format: checkout.format, untracked, exceptions }, sent))
     };
@@ -191,7 +195,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(16))]
         #[test]
         fn git_reads_a_setting_as_it_was_listed(name in "[ -~é]{1,12}", value in "[ -~é\n]{0,12}") {
-            let (key, file) = (format!("branch.{name}.merge"), tempfile::NamedTempFile::new().unwrap());
+            let key = format!("branch.{name}.merge");
+            let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, config_lines(&key, &value).unwrap()).unwrap();
             let listed = Command::new("git").args(["config", "-z", "--list", "--file"]).arg(file.path()).output();
             prop_assert_eq!(String::from_utf8(listed.unwrap().stdout).unwrap(), format!("{key}\n{value}\0"));

@@ -78,7 +78,8 @@ impl PipedInput {
             client.create_log_stream(connection.request(request)).await.map_err(error_from_status)
         };
         let log = connection.retrying(create).await.context(NOT_SENT)?.into_inner();
-        let (name, write_name) = (log.name, log.write_resource_name);
+        let name = log.name;
+        let write_name = log.write_resource_name;
         Ok(Some(InputLog {
             name,
             write_name,
@@ -139,7 +140,8 @@ impl InputLog {
             // The answer to an earlier attempt may have been lost.
             let status = self.status().await;
             let wanted = (end.cast_signed(), is_last);
-            let has_arrived = status.is_ok_and(|it| (it.committed_size, it.complete) == wanted);
+            let has_arrived =
+                status.is_ok_and(|status| (status.committed_size, status.complete) == wanted);
             if has_arrived { Ok(()) } else { Err(error_from_status(refusal)) }
         };
         connection.retrying(attempt).await.context(NOT_SENT)?;
@@ -150,7 +152,8 @@ impl InputLog {
 
 /// Leaves the file's position where it is.
 fn read_file(mut file: File, send: impl Fn(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-    let (mut offset, mut buffer) = (file.stream_position()?, vec![0; PIECE_BYTES]);
+    let mut offset = file.stream_position()?;
+    let mut buffer = vec![0; PIECE_BYTES];
     while let count @ 1.. = file.read_at(&mut buffer, offset)? {
         offset += count as u64;
         send(buffer[..count].to_vec())?;

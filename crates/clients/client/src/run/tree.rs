@@ -69,7 +69,9 @@ impl<'a> InputTree<'a> {
             wanted = cas.missing(&wanted).await.context(NOT_SENT)?;
         }
         let wanted = HashSet::<_>::from_iter(wanted);
-        for (path, digest, bytes) in self.directories.iter().filter(|it| wanted.contains(&it.1)) {
+        for (path, digest, bytes) in
+            self.directories.iter().filter(|directory| wanted.contains(&directory.1))
+        {
             blobs.insert(*digest, LocalBlob::Bytes(bytes.clone()));
             blobs.extend(self.files.blobs_in(path));
             blobs.extend(self.generated.get(path).into_iter().flatten().cloned());

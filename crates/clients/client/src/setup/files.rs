@@ -3,10 +3,9 @@
 //! lines that end a `.bazelrc`. Every other byte stays as it is.
 
 use std::{
-    fs::{self, Permissions},
-    io::{self, Write as _},
+    fs::{self},
+    io::{self},
     ops::Range,
-    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -247,20 +246,9 @@ fn trailing_imports(bytes: &[u8]) -> Option<usize> {
     imports
 }
 
-/// Replaces the file by a rename, so that a full disk leaves the old content. The mode stays,
-/// because a `.bazelrc` may hold a token.
+/// The mode stays, because a `.bazelrc` may hold a token.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    fs::create_dir_all(folder)?;
-    let old = path.metadata().ok();
-    let mode = if old.is_some() { 0o600 } else { 0o666 };
-    let mut file =
-        tempfile::Builder::new().permissions(Permissions::from_mode(mode)).tempfile_in(folder)?;
-    file.write_all(bytes)?;
-    if let Some(old) = old {
-        file.as_file().set_permissions(old.permissions())?;
-    }
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    Ok(())
+    fs::create_dir_all(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+    let options = bbb_textfile::Replacement { keeps_mode: true, is_synced: true };
+    bbb_textfile::replace(path, bytes, options)
 }

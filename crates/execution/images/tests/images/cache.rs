@@ -1,7 +1,7 @@
 //! `UnpackedImages`: one unpacking for all, eviction by use, failures and restarts.
 
 use std::{
-    fs,
+    assert_matches, fs,
     path::Path,
     sync::{
         Arc,
@@ -142,13 +142,15 @@ async fn a_failure_leaves_nothing_and_is_not_repeated_at_once() {
     let rig = Rig::start(folder.path());
     for _ in 0..2 {
         let broken = rig.get(layer(["a=1", "b=>absent"])).await.unwrap_err();
-        assert!(
-            matches!(&broken, ImageError::Broken(why) if why.starts_with("layer 1 of 1")),
+        assert_matches!(
+            &broken,
+            ImageError::Broken(why) if why.starts_with("layer 1 of 1"),
             "{broken}"
         );
         let large = rig.get(image("large", 11)).await.unwrap_err();
-        assert!(
-            matches!(&large, ImageError::TooLarge(why) if why.contains("--cache_size")),
+        assert_matches!(
+            &large,
+            ImageError::TooLarge(why) if why.contains("--cache_size"),
             "{large}"
         );
         assert_eq!((rig.pulls(), folders(folder.path())), (2, 0));

@@ -1,7 +1,7 @@
 //! `FlatTree`: what layers do to each other, and that none reaches outside the tree.
 
 use std::{
-    fs,
+    assert_matches, fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
@@ -115,30 +115,30 @@ fn broken_and_oversized_layers_are_refused_with_the_cause() {
     ];
     for (tar, cause) in broken {
         let error = refusal(&tar);
-        assert!(matches!(&error, TreeError::Broken(why) if why.contains(cause)), "{error}");
+        assert_matches!(&error, TreeError::Broken(why) if why.contains(cause), "{error}");
     }
     let large = layer([format!("a={}", "x".repeat(600_000))]);
-    assert!(matches!(refusal(&large[..5000]), TreeError::Broken(_)));
-    assert!(matches!(refusal(&[b'x'; 2000]), TreeError::Broken(_)));
-    assert!(matches!(
+    assert_matches!(refusal(&large[..5000]), TreeError::Broken(_));
+    assert_matches!(refusal(&[b'x'; 2000]), TreeError::Broken(_));
+    assert_matches!(
         refusal(&layer((0..101).map(|n| format!("{n}=")))),
         TreeError::LimitExceeded(_)
-    ));
+    );
     let mut rig = Rig::new();
     rig.tree.apply(&*large).unwrap();
     // A replaced file no longer counts.
     rig.tree.apply(&*large).unwrap();
     let more = rig.tree.apply(&*layer([format!("b={}", "x".repeat(600_000))]));
-    assert!(matches!(more, Err(TreeError::TooManyBytes(_))), "{more:?}");
+    assert_matches!(more, Err(TreeError::TooManyBytes(_)));
 }
 
 #[test]
 fn a_sparse_file_counts_with_its_full_size() {
     let large = Rig::with("a*2000000").err();
-    assert!(matches!(large, Some(TreeError::TooManyBytes(_))), "{large:?}");
+    assert_matches!(large, Some(TreeError::TooManyBytes(_)));
     // Each file fits and replaces the one before, so only their sum bounds the writing.
     let many = Rig::with(&"a*600000 ".repeat(10)).err();
-    assert!(matches!(many, Some(TreeError::LimitExceeded(_))), "{many:?}");
+    assert_matches!(many, Some(TreeError::LimitExceeded(_)));
 }
 
 fn entry() -> impl Strategy<Value = String> {

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use bbb_sync::unix_ms;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload, path::Path};
 use tokio::{
     sync::Mutex,
@@ -51,7 +52,7 @@ impl StoreClock {
 
     /// What the store's clock showed when the node's showed `local`.
     pub(super) fn at(&self, local: SystemTime) -> SystemTime {
-        let millis = unix_ms(local).saturating_add(self.ahead_ms.load(Relaxed));
+        let millis = unix_ms(local).cast_signed().saturating_add(self.ahead_ms.load(Relaxed));
         UNIX_EPOCH + Duration::from_millis(millis.try_into().unwrap_or(0))
     }
 }
@@ -64,9 +65,5 @@ async fn measure_ahead_ms(store: &dyn ObjectStore) -> object_store::Result<i64> 
     let stamped = store.head(&path).await;
     // A sweep deletes an object that stays behind.
     let _ = store.delete(&path).await;
-    Ok(stamped?.last_modified.timestamp_millis() - unix_ms(written))
-}
-
-fn unix_ms(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
+    Ok(stamped?.last_modified.timestamp_millis() - unix_ms(written).cast_signed())
 }

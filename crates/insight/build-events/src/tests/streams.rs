@@ -2,7 +2,7 @@
 //! that takes events while the bucket is unreachable. A *chunk* is a stored object of consecutive
 //! events.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use object_store::{
@@ -125,7 +125,7 @@ async fn a_malformed_event_is_acknowledged_and_counted() {
     assert_eq!((build.outcome, build.omitted.malformed_events), (Outcome::Passed, 1));
     assert_eq!(node.ingest.stats().malformed_events, 1);
     let unnumbered = node.open(&[Vec::new()]).next().await.unwrap();
-    assert!(matches!(unnumbered, Err(StreamError::Invalid(_))));
+    assert_matches!(unnumbered, Err(StreamError::Invalid(_)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Tests that every row is counted once, whatever happens to the compactors that move rows from
 //! segments (objects of new rows) into Parquet day files.
 
-use std::{ops::Range, pin::pin, sync::Arc, time::Duration};
+use std::{assert_matches, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use bbb_row_archive::{CompactionSchedule, Day, DayFile, Error};
 use bbb_rows::{AnyRow, InvocationRow, RowTable, Timestamp};
@@ -42,7 +42,7 @@ async fn interrupt_at_every_request(new_rig: fn() -> Rig, resumes: bool) {
         rig.pass(Timestamp::now()).await;
         if resumes {
             stop.resume.notify_one();
-            assert!(matches!(pass.await, Ok(()) | Err(Error::Changed(_))));
+            assert_matches!(pass.await, Ok(()) | Err(Error::Changed(_)));
         }
         rig.assert_actions(0..9).await;
         rig.peer().assert_actions(0..9).await;
@@ -89,10 +89,7 @@ async fn does_not_copy_a_row_group_that_arrives_damaged() {
     rig.write(actions("a", 3..6)).await;
     let (client, archive) = connect(&rig.objects);
     client.set_script(Arc::new(DamagedReads));
-    assert!(matches!(
-        Compactor::new(archive).pass(HOURLY, MUCH_LATER).await,
-        Err(Error::Damaged(_))
-    ));
+    assert_matches!(Compactor::new(archive).pass(HOURLY, MUCH_LATER).await, Err(Error::Damaged(_)));
     rig.compact().await;
     rig.assert_actions(0..6).await;
 }

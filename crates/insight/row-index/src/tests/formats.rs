@@ -1,7 +1,7 @@
 //! Tests of the row archive's object names, of damaged objects and those of other releases, and of
 //! the manual's list of columns.
 
-use std::{collections::BTreeSet, fmt::Write as _};
+use std::{assert_matches, collections::BTreeSet, fmt::Write as _};
 
 use bbb_row_archive::{
     Day, Error, ForgetSubject, Segment, SegmentSet, Tombstone, decode_rows, encode_rows,
@@ -123,7 +123,7 @@ async fn upgrades_a_file_of_an_older_release() {
 async fn does_not_rewrite_a_file_of_a_newer_release() {
     let rig = with_foreign_file(schema_version() + 1).await;
     let pass = Compactor::new(rig.archive.clone()).pass(HOURLY, MUCH_LATER).await;
-    assert!(matches!(pass, Err(Error::Newer(_))));
+    assert_matches!(pass, Err(Error::Newer(_)));
     rig.assert_actions(0..6).await;
 }
 

@@ -1,7 +1,7 @@
 //! Tests that queries return the same rows before and after compaction, and whatever happens to the
 //! SQLite file.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{assert_matches, fs, sync::Arc, time::Duration};
 
 use bbb_lifecycle::TaskGroup;
 use bbb_row_archive::{Day, ForgetSubject};
@@ -122,7 +122,7 @@ async fn lists_builds_by_each_filter() {
         }
         rig.compact().await;
     }
-    assert!(matches!(rig.index.builds(&all(), Some("x"), 1).await, Err(Error::Query(_))));
+    assert_matches!(rig.index.builds(&all(), Some("x"), 1).await, Err(Error::Query(_)));
 }
 
 #[tokio::test(start_paused = true)]

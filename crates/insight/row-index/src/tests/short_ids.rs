@@ -1,5 +1,7 @@
 //! Which texts count as the short id of a build.
 
+use std::assert_matches;
+
 use super::rig::*;
 use crate::Error;
 
@@ -19,5 +21,5 @@ async fn eight_digits_name_one_build_and_no_other_text_does() {
     ] {
         assert_eq!(index.whole_build_id(typed).await.unwrap().as_deref(), whole, "{typed}");
     }
-    assert!(matches!(index.whole_build_id("0000000b").await, Err(Error::Query(_))));
+    assert_matches!(index.whole_build_id("0000000b").await, Err(Error::Query(_)));
 }

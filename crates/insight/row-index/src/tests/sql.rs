@@ -1,5 +1,6 @@
 //! Tests of the SQL statements that users type into the query box: results, refusals and limits.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use serde_json::json;
@@ -45,8 +46,9 @@ async fn refuses_writes_and_large_questions() {
         ("SELECT randomblob(1e9)", "larger than"),
     ] {
         let result = query(&rig, text).await;
-        assert!(
-            matches!(&result, Err(Error::Query(why)) if why.contains(reason)),
+        assert_matches!(
+            &result,
+            Err(Error::Query(why)) if why.contains(reason),
             "{text}: {result:?}"
         );
     }

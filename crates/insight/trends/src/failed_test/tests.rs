@@ -1,6 +1,7 @@
 //! Tests the clues about failed tests against simulated teams, in which the true cause of each
 //! failure is known.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use bbb_lifecycle::TaskGroup;
@@ -304,15 +305,13 @@ fn build_main(team: &mut SimulatedTeam, commits: &[usize]) {
 #[tokio::test]
 async fn names_the_first_failing_commit_despite_a_rerun_of_an_older_one() {
     let clues = clues_after(|team| build_main(team, &[0, 1, 2, 0])).await;
-    assert!(
-        matches!(&clues[..], [FailureClue::Failing { since: Some(since), .. }] if since == "c1")
-    );
+    assert_matches!(&clues[..], [FailureClue::Failing { since: Some(since), .. }] if since == "c1");
 }
 
 #[tokio::test]
 async fn names_no_commit_without_an_earlier_pass() {
     let clues = clues_after(|team| build_main(team, &[1, 2])).await;
-    assert!(matches!(clues[..], [FailureClue::Failing { since: None, .. }]));
+    assert_matches!(clues[..], [FailureClue::Failing { since: None, .. }]);
     assert!(needs_older_rows(&clues));
 }
 
@@ -325,14 +324,15 @@ async fn local_changes_on_main_are_no_baseline() {
 #[tokio::test]
 async fn mentions_a_fix_only_while_it_is_recent() {
     let recent = clues_after(|team| build_main(team, &[2, 3])).await;
-    assert!(
-        matches!(&recent[..], [FailureClue::Fixed { passed, .. }] if passed.build.commit == "c3")
+    assert_matches!(
+        &recent[..],
+        [FailureClue::Fixed { passed, .. }] if passed.build.commit == "c3"
     );
     let old = clues_after(|team| {
         build_main(team, &[2, 3]);
         team.now_us += RECENT_FIX_US;
     });
-    assert!(matches!(old.await[..], [FailureClue::Passed(_)]));
+    assert_matches!(old.await[..], [FailureClue::Passed(_)]);
 }
 
 #[tokio::test]

@@ -1,6 +1,8 @@
 //! Damaged objects are never served. The first read detects the damage, and later reads report a
 //! miss.
 
+use std::assert_matches;
+
 use bbb_store::{ActionResult, Encoding};
 use futures::TryStreamExt as _;
 use object_store::ObjectStore as _;
@@ -22,9 +24,9 @@ impl Rig {
 
     async fn assert_damage_is_found(&self, digest: Digest, wanted: ReadOptions, what: &str) {
         let first = self.read(digest, wanted).await;
-        assert!(matches!(first, Err(Error::Unavailable { .. })), "{what}: {first:?}");
+        assert_matches!(first, Err(Error::Unavailable { .. }), "{what}: {first:?}");
         let second = self.read(digest, wanted).await;
-        assert!(matches!(second, Err(Error::Missing(_))), "{what}: {second:?}");
+        assert_matches!(second, Err(Error::Missing(_)), "{what}: {second:?}");
         assert_eq!((self.damaged(), self.quarantined().await), (1, 1), "{what}");
     }
 }
@@ -69,7 +71,7 @@ async fn damage_in_one_chunk_does_not_harm_the_others() {
     let good = rig.read(digest, ReadOptions::part(0, Some(8 << 20))).await.unwrap();
     assert!(good == bytes[..8 * MIB]);
     let bad = rig.read(digest, ReadOptions::part(9 << 20, Some(2 << 20))).await;
-    assert!(matches!(bad, Err(Error::Unavailable { .. })), "{bad:?}");
+    assert_matches!(bad, Err(Error::Unavailable { .. }));
 }
 
 #[tokio::test]
@@ -84,7 +86,7 @@ async fn damaged_results_are_quarantined() {
     assert_eq!(*get().await.unwrap().unwrap(), result);
     rig.edit(kind, action, |object| object[40] ^= 1).await;
     let first = get().await;
-    assert!(matches!(first, Err(Error::Unavailable { .. })), "{first:?}");
+    assert_matches!(first, Err(Error::Unavailable { .. }));
     assert!(get().await.unwrap().is_none());
     assert_eq!((rig.damaged(), rig.quarantined().await), (1, 1));
 }
@@ -115,7 +117,7 @@ async fn object_that_has_lost_its_body_counts_as_missing_after_a_read() {
         let key = rig.key(ObjectKind::Blob, digest);
         rig.faulty.lose(&rig.memory.head(&key).await.unwrap(), lost);
         let first = rig.read(digest, ReadOptions::ALL).await;
-        assert!(matches!(first, Err(Error::Missing(_))), "{len}: {first:?}");
+        assert_matches!(first, Err(Error::Missing(_)), "{len}: {first:?}");
         assert_eq!(rig.damaged(), 1);
         rig.memory.head(&key).await.unwrap_err();
     }
@@ -130,7 +132,7 @@ async fn corruption_in_transit_quarantines_nothing() {
         rig.faulty.set(Faults { wrong_bytes: 1.0, ..Faults::default() });
         for wanted in [ReadOptions::ALL, ReadOptions::ALL_ZSTD] {
             let read = rig.read(digest, wanted).await;
-            assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+            assert_matches!(read, Err(Error::Unavailable { .. }));
         }
         rig.faulty.set(Faults::default());
         assert!(rig.read(digest, ReadOptions::ALL).await.unwrap() == bytes);

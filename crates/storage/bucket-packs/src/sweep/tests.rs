@@ -2,6 +2,7 @@
 //! `bbb-bucket` tests nodes that keep running.
 
 use std::{
+    assert_matches,
     ops::Range,
     time::{Duration, SystemTime},
 };
@@ -260,6 +261,6 @@ async fn a_node_that_keeps_everything_stops_a_sweep_just_before_its_deletes() {
         rig.server.put(&"v1/meta/expiry/never".into(), "".into()).await.unwrap();
     };
     let swept = rig.on_node(async |packs| tokio::join!(sweep(&packs.items), register).0).await;
-    assert!(matches!(swept, Err(Failure::Conflict)), "{swept:?}");
+    assert_matches!(swept, Err(Failure::Conflict));
     assert_eq!(rig.stored_blobs().await, 2);
 }

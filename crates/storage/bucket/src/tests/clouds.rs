@@ -1,6 +1,8 @@
 //! The clients for Google and Azure against a scripted server. `servers/emulators.rs` has the tests
 //! with Azurite.
 
+use std::assert_matches;
+
 pub(super) mod server;
 
 use bbb_bucket_client::{
@@ -62,8 +64,8 @@ pub(super) fn assert_says(error: &BucketError, parts: &[&str]) {
 pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
     let store = &bucket.store;
     let key = bucket.key("plain/an object!%");
-    assert!(matches!(store.head(&key).await, Err(Failure::Missing)));
-    assert!(matches!(store.get(&key, ReadRange::All, 64, None).await, Err(Failure::Missing)));
+    assert_matches!(store.head(&key).await, Err(Failure::Missing));
+    assert_matches!(store.get(&key, ReadRange::All, 64, None).await, Err(Failure::Missing));
     store.put(&key, "0123456789".into()).await.unwrap();
     let part = store.get(&key, ReadRange::Range(2..5), 3, None).await.unwrap();
     assert_eq!((&*part.bytes, part.meta.size), (&b"234"[..], 10));
@@ -72,7 +74,7 @@ pub(super) async fn answers_all_requests(bucket: &Arc<Bucket>) {
     assert_eq!(store.head(&key).await.unwrap().size, 0);
     for _ in 0..2 {
         store.delete(&key).await.unwrap();
-        assert!(matches!(store.head(&key).await, Err(Failure::Missing)));
+        assert_matches!(store.head(&key).await, Err(Failure::Missing));
     }
 
     let keys: Vec<_> = (0..8).map(|number| bucket.key(&format!("listed/{number}/a"))).collect();
@@ -104,10 +106,7 @@ async fn google_answers_all_requests() {
     let bucket = open("gs://builds/a/prefix", &server::serve().await, &GOOGLE_KEYS).await.unwrap();
     answers_all_requests(&bucket).await;
     let checked = retention::check(&bucket.store.objects, &bucket.settings).await.unwrap();
-    assert!(matches!(
-        checked.findings[..],
-        [RetentionFinding { kind: RetentionKind::Unknown, .. }]
-    ));
+    assert_matches!(checked.findings[..], [RetentionFinding { kind: RetentionKind::Unknown, .. }]);
 }
 
 #[tokio::test]

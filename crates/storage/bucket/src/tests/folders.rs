@@ -1,6 +1,6 @@
 //! A folder as bucket: it disappears, is replaced, or holds partial uploads.
 
-use std::{fs, time::SystemTime};
+use std::{assert_matches, fs, time::SystemTime};
 
 use bbb_store::{ActionResult, CasExt as _};
 
@@ -22,7 +22,7 @@ async fn assert_unavailable(bucket: &Arc<Bucket>) {
         results.put(digest, ActionResult::default()).await.unwrap_err(),
         results.get(digest).await.unwrap_err(),
     ] {
-        assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+        assert_matches!(error, Error::Unavailable { .. }, "{error}");
         assert!(bbb_sync::with_causes(&error).contains("mount it again"), "{error:?}");
     }
     assert_eq!(bucket.stats().retries, 0);
@@ -95,9 +95,9 @@ async fn an_emptied_folder_is_a_new_cache() {
     }
     let read = cas.get(digest, ReadOptions::ALL).await;
     if fs::metadata(dir.path()).unwrap().created().is_err() {
-        return assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+        return assert_matches!(read, Err(Error::Unavailable { .. }));
     }
-    assert!(matches!(read, Err(Error::Missing(_))), "{read:?}");
+    assert_matches!(read, Err(Error::Missing(_)));
     put(&cas, digest, &bytes).await;
     assert_eq!(cas.get_bytes(digest, 100).await.unwrap(), bytes);
 }

@@ -4,6 +4,7 @@
 mod emulators;
 
 use std::{
+    assert_matches,
     net::{SocketAddr, TcpListener},
     path::Path,
     process::{Child, Command, Stdio},
@@ -131,7 +132,7 @@ async fn serves(server: Server) {
 /// Both nodes merge the index in the background, and a sweep yields to their commits.
 async fn sweep(bucket: &Bucket) {
     while let Err(failure) = bucket.packs.internals().sweep().await {
-        assert!(matches!(failure, Failure::Conflict), "{failure:?}");
+        assert_matches!(failure, Failure::Conflict);
     }
 }
 
@@ -182,7 +183,7 @@ async fn refuses(server: Server, checks_keys: bool) {
     assert!(is_expected && error.to_string().contains("--bucket"), "{error}");
     if checks_keys {
         let error = open(good.clone(), "wrong").await.unwrap_err();
-        assert!(matches!(error, BucketError::Refused { .. }), "{error}");
+        assert_matches!(error, BucketError::Refused { .. }, "{error}");
     }
     // The others take any region.
     if server.region == "garage" {
@@ -193,7 +194,7 @@ async fn refuses(server: Server, checks_keys: bool) {
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let settings = BucketSettings { endpoint: Some(nobody), ..good };
     let error = server.open(settings).await.unwrap_err();
-    assert!(matches!(error, BucketError::Unreachable { .. }), "{error}");
+    assert_matches!(error, BucketError::Unreachable { .. }, "{error}");
     let line = error.to_string();
     assert!(line.contains("--endpoint") && !line.contains('\n'), "{line}");
 }

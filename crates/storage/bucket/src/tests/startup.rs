@@ -1,5 +1,7 @@
 //! What a starting node finds out about a scripted S3 server.
 
+use std::assert_matches;
+
 use bbb_test_bucket::s3::{Dialect, KEYS, error, serve};
 
 use super::*;
@@ -45,7 +47,7 @@ async fn wrong_region_is_named_at_startup() {
     let error = open(|_| Some((400, MALFORMED.into()))).await.unwrap_err();
     let expected = "the bucket is in the region eu-central-1, not in us-east-1; set --region=eu-central-1: \
                     the server answers 400 AuthorizationHeaderMalformed no";
-    assert!(matches!(&error, BucketError::WrongRegion { what, .. } if what == expected), "{error}");
+    assert_matches!(&error, BucketError::WrongRegion { what, .. } if what == expected, "{error}");
 }
 
 async fn retention_of(dialect: Dialect) -> Vec<RetentionKind> {

@@ -3,6 +3,7 @@
 //! The *snapshot* is the file in which the store saves its index of entries and their LRU order. At
 //! startup the store loads it, and a *scan* of the folder then finds the files that it lacks.
 
+use std::assert_matches;
 use std::io::Write as _;
 
 use super::*;
@@ -43,7 +44,7 @@ async fn closed_store_refuses_writes() {
     let store = Store::open(dir.path(), 1 << 30);
     store.disk.close().await.unwrap();
     let put = store.cas().put(Digest::of(Function::Sha256, b"x"), b"x".to_vec().into()).await;
-    assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
+    assert_matches!(put, Err(Error::Unavailable { .. }));
 }
 
 /// The scan shares the test's runtime, so that the answers come before the scan ends.

@@ -3,6 +3,8 @@
 //! A blob is *unconfirmed* until a `syncfs` has shown that it reached the device (`write_out.rs`).
 //! If the sync fails, the blob becomes *suspect* and is hashed before its next use.
 
+use std::assert_matches;
+
 use rustix::io::Errno;
 
 use super::*;
@@ -37,7 +39,7 @@ async fn a_lost_write_is_neither_served_nor_linked_before_the_next_sync() {
         for executable in [false, true] {
             let digest = put_and_lose(&store, len).await;
             let pinned = files.pin(digest, executable).await;
-            assert!(matches!(pinned, Err(Error::Missing(_))), "{len}: {pinned:?}");
+            assert_matches!(pinned, Err(Error::Missing(_)), "{len}: {pinned:?}");
             assert!(!store.is_present(digest).await);
         }
     }
@@ -73,7 +75,7 @@ async fn an_upload_that_lost_bytes_before_its_end_is_refused() {
     corrupt_keeping_metadata(&entries(store.disk.layout.tmp()).flat_map(entries).next().unwrap());
     assert!(growing.reader().read(0..10).await.is_err());
     store.disk.write_out_failed(&Errno::IO.into());
-    assert!(matches!(growing.finish().await, Err(Error::Unavailable { .. })));
+    assert_matches!(growing.finish().await, Err(Error::Unavailable { .. }));
     assert!(!store.is_present(digest).await);
 }
 

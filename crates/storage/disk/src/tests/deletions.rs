@@ -1,5 +1,6 @@
 //! Another program deletes from the folder.
 
+use std::assert_matches;
 use std::process::Command;
 
 use super::*;
@@ -37,7 +38,7 @@ async fn a_running_store_reports_what_is_gone_and_goes_on() {
         until(|| store.disk.layout.sentinels().iter().all(|path| path.exists())).await;
         until(|| is_skipped_by_tmpfiles(&dir)).await;
         let new = store.put(200_000).await;
-        assert!(matches!(state::Folder::open(&dir), Err(OpenError::InUse(_))), "{chosen:?}");
+        assert_matches!(state::Folder::open(&dir), Err(OpenError::InUse(_)), "{chosen:?}");
         store.close().await;
         assert!(Store::open(&dir, 1 << 30).is_readable(new).await, "{chosen:?}");
     }

@@ -1,5 +1,7 @@
 //! Eviction order, pins and space accounting.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -82,8 +84,8 @@ async fn returns_full_rather_than_evicting_pinned_blobs() {
     let bytes = conformance::data(500 * KIB as usize);
     let digest = Digest::of(Function::Sha256, &bytes);
     let put = store.cas().put(digest, bytes.clone().into()).await;
-    assert!(matches!(put, Err(Error::Full { .. })), "{put:?}");
-    assert!(matches!(store.disk.reserve(2000 * KIB).await, Err(Error::Full { .. })));
+    assert_matches!(put, Err(Error::Full { .. }));
+    assert_matches!(store.disk.reserve(2000 * KIB).await, Err(Error::Full { .. }));
     drop(reservation);
     store.cas().put(digest, bytes.into()).await.unwrap();
     assert_eq!(conformance::read_all(blob).await.unwrap().len() as u64, 300 * KIB);
@@ -107,7 +109,7 @@ async fn upload_reserves_no_space_before_its_bytes_arrive() {
     assert_eq!(store.disk.stats().taken_bytes, 5000 * KIB);
     let digest = Digest::from_raw(Function::Sha256, &[1; 32], 11_000 * KIB).unwrap();
     let put = store.cas().put(digest, Vec::new().into()).await;
-    assert!(matches!(put, Err(Error::Full { .. })), "larger than the whole store: {put:?}");
+    assert_matches!(put, Err(Error::Full { .. }), "larger than the whole store: {put:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 //! An *external entry* stands for files that another component keeps in the store's folder, such as
 //! a staged tree. It counts against the limit, and a callback removes it at eviction.
 
+use std::assert_matches;
 use std::sync::atomic::AtomicU32;
 
 use super::*;
@@ -69,7 +70,7 @@ async fn external_entry_is_charged_in_blocks_and_released_on_drop() {
     drop(small);
     drop(nothing);
     assert_eq!(store.disk.stats().taken_bytes, 8 * KIB, "someone keeps it");
-    assert!(matches!(store.disk.reserve(1000 * KIB).await, Err(Error::Full { .. })));
+    assert_matches!(store.disk.reserve(1000 * KIB).await, Err(Error::Full { .. }));
     drop(entry_pin);
     assert_eq!((store.disk.stats().taken_bytes, count(&evicted)), (0, 0));
 }
@@ -84,9 +85,9 @@ async fn returns_full_rather_than_evicting_a_pinned_external_entry() {
         store.put(300 * KIB as usize).await;
     }
     let full = store.disk.external_entries().add(500 * KIB, Box::new(|| {})).await;
-    assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
+    assert_matches!(full, Err(Error::Full { .. }));
     let too_large = store.disk.external_entries().add(1001 * KIB, Box::new(|| {})).await;
-    assert!(matches!(too_large, Err(Error::Full { .. })), "{too_large:?}");
+    assert_matches!(too_large, Err(Error::Full { .. }));
     let [first, last] = entry_pin;
     drop(first);
     let full = store.disk.external_entries().add(500 * KIB, Box::new(|| {})).await;
@@ -247,7 +248,7 @@ async fn reservation_grows_and_shrinks() {
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (500 * KIB, 800 * KIB));
     reservation.absorb(external_entries.reserve(500 * KIB).await.unwrap());
     assert!(!store.is_present(blob).await, "it has made room");
-    assert!(matches!(external_entries.reserve(1).await, Err(Error::Full { .. })));
+    assert_matches!(external_entries.reserve(1).await, Err(Error::Full { .. }));
     reservation.release(u64::MAX);
     assert_eq!((reservation.bytes(), store.disk.stats().taken_bytes), (0, 0));
     drop(reservation);

@@ -1,5 +1,6 @@
 //! A file system that is full before the limit is met.
 
+use std::assert_matches;
 use std::process::Command;
 
 use super::*;
@@ -58,7 +59,7 @@ async fn child_on_a_small_file_system() {
     }
     fill();
     let put = try_put(&store, 3 << 20).await;
-    assert!(matches!(put, Err(Error::Full { .. })), "{put:?}");
+    assert_matches!(put, Err(Error::Full { .. }));
     assert_eq!(conformance::read_all(in_use).await.unwrap().len(), 2 << 20);
     let DiskHealth::Full(message) = store.disk.health() else { panic!("not reported as full") };
     assert!(message.contains("/store is full (0 bytes free)"), "{message}");

@@ -1,5 +1,6 @@
 //! Hard links to blobs.
 
+use std::assert_matches;
 use std::os::unix::fs::MetadataExt as _;
 
 use super::*;
@@ -34,7 +35,7 @@ async fn blobs_are_linked_and_executables_are_copies_of_their_own() {
     let absent = Digest::of(Function::Sha256, b"absent");
     for executable in [false, true] {
         let pinned = files.pin(absent, executable).await;
-        assert!(matches!(pinned, Err(Error::Missing(_))), "{pinned:?}");
+        assert_matches!(pinned, Err(Error::Missing(_)));
     }
 }
 
@@ -50,7 +51,7 @@ async fn a_damaged_file_is_never_linked() {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(&path, "other").unwrap();
         let to = store.disk.scratch().join(digest.hex().as_str());
-        assert!(matches!(file.place_at(&to), Err(Error::Missing(_))));
+        assert_matches!(file.place_at(&to), Err(Error::Missing(_)));
         assert!(!to.exists());
         // The next pin recreates a damaged executable copy from the intact blob.
         assert_eq!(files.pin(digest, executable).await.is_ok(), executable);
@@ -68,7 +69,7 @@ async fn a_damaged_blob_is_never_made_an_executable() {
     // Same length, other content.
     fs::write(&path, [1; 100]).unwrap();
     let pinned = files.pin(digest, /* executable */ true).await;
-    assert!(matches!(pinned, Err(Error::Missing(_))), "{pinned:?}");
+    assert_matches!(pinned, Err(Error::Missing(_)));
     assert!(!store.is_present(digest).await);
 }
 
@@ -136,7 +137,7 @@ async fn a_file_that_changed_after_it_was_hashed_is_not_copied() {
     let digest = file.digest();
     fs::write(&path, "after!").unwrap();
     let put = store.cas().put(digest, file.into()).await;
-    assert!(matches!(put, Err(Error::Mismatch { .. })), "{put:?}");
+    assert_matches!(put, Err(Error::Mismatch { .. }));
     assert!(!store.is_present(digest).await);
 }
 

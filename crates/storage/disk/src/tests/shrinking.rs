@@ -1,5 +1,7 @@
 //! A lowered limit, and the folders of instances that are no longer used.
 
+use std::assert_matches;
+
 use super::*;
 use crate::index::BLOCK_BYTES;
 
@@ -28,7 +30,7 @@ async fn writes_do_not_wait_for_the_excess_over_a_lowered_limit() {
     store.group.spawn("evict", Arc::clone(&store.disk).evict_in_background(store.group.stop()));
     until(|| store.disk.stats().taken_bytes <= limit_bytes).await;
     let _all = store.disk.reserve(limit_bytes).await.unwrap();
-    assert!(matches!(store.disk.reserve(1).await, Err(Error::Full { .. })));
+    assert_matches!(store.disk.reserve(1).await, Err(Error::Full { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

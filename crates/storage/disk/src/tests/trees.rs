@@ -2,6 +2,8 @@
 //!
 //! `Trees` reads directory trees from a CAS. The *closure* of a result is every blob that it needs.
 
+use std::assert_matches;
+
 use bbb_reapi::proto::reapi;
 use bbb_store::{Complete, TreeCache, TreeError, Trees};
 use prost::Message as _;
@@ -154,7 +156,7 @@ async fn a_root_that_is_not_stored_is_missing_not_a_fault() {
     };
     let result = ActionResult { output_directories: vec![output], ..ActionResult::default() };
     let put = fixture.results.put(action(), result).await;
-    assert!(matches!(&put, Err(Error::Incomplete(missing)) if *missing == [root]), "{put:?}");
+    assert_matches!(&put, Err(Error::Incomplete(missing)) if *missing == [root]);
     assert_eq!(fixture.trees.missing(root).await.unwrap(), [root]);
 }
 
@@ -165,7 +167,7 @@ async fn a_message_that_cannot_be_read_is_refused() {
     let output = reapi::OutputDirectory { tree_digest: wire(noise), ..Default::default() };
     let result = ActionResult { output_directories: vec![output], ..ActionResult::default() };
     let put = fixture.results.put(action(), result.clone()).await;
-    assert!(matches!(put, Err(Error::Unreadable { .. })), "{put:?}");
+    assert_matches!(put, Err(Error::Unreadable { .. }));
     fixture.store.results().put(action(), result).await.unwrap();
     assert!(fixture.results.get(action()).await.unwrap().is_none());
 }
@@ -216,14 +218,14 @@ async fn tree_larger_than_the_memory_budget_is_refused() {
     let small = wide_tree(&fixture, 1, 10, 5).await;
     for _ in 0..3 {
         let walk = fixture.trees.walk(large).await;
-        assert!(matches!(walk, Err(TreeError::Storage(Error::Full { .. }))), "{walk:?}");
+        assert_matches!(walk, Err(TreeError::Storage(Error::Full { .. })));
         // The failed walk has released its memory. 11 is the root and its 10 children.
         assert_eq!(fixture.trees.walk(small).await.unwrap().directories.len(), 11);
     }
     // The digest's size alone causes the refusal, before any read.
     let claim = Digest::from_raw(Function::Sha256, &[7; 32], 1 << 40).unwrap();
     let walk = fixture.trees.walk(claim).await;
-    assert!(matches!(walk, Err(TreeError::Storage(Error::Full { .. }))), "{walk:?}");
+    assert_matches!(walk, Err(TreeError::Storage(Error::Full { .. })));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -119,6 +119,8 @@ impl Reservation {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -130,10 +132,10 @@ mod tests {
         assert!(one.grow(&memory, 6 << 10).unwrap());
         assert!(!other.grow(&memory, 5 << 10).unwrap());
         let late = other.wait(&memory, 5 << 10).await;
-        assert!(matches!(late, Err(Error::Full { .. })), "{late:?}");
+        assert_matches!(late, Err(Error::Full { .. }));
         tokio::join!(async { other.wait(&memory, 5 << 10).await.unwrap() }, async { drop(one) });
         let too_much = Reservation::default().grow(&memory, u64::MAX);
-        assert!(matches!(too_much, Err(Error::Full { .. })), "{too_much:?}");
+        assert_matches!(too_much, Err(Error::Full { .. }));
     }
 
     #[test]
@@ -158,6 +160,6 @@ mod tests {
     async fn wait_lock_is_exclusive() {
         let memory = TreeMemory::new(1 << 10, 1 << 10);
         let _wait_lock = memory.wait_lock().await.unwrap();
-        assert!(matches!(memory.wait_lock().await, Err(Error::Full { .. })));
+        assert_matches!(memory.wait_lock().await, Err(Error::Full { .. }));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of `Trees` over a fake CAS that records requests and can lose blobs.
 
 use std::{
+    assert_matches,
     collections::HashMap,
     fmt, mem,
     sync::{Mutex, atomic::AtomicUsize, atomic::Ordering},
@@ -151,7 +152,7 @@ async fn instances_share_nothing() {
     let root = store.directory(&["1"], &[]);
     let _in_use = trees.subtree(root).await.unwrap();
     let unknown = there.subtree(root).await;
-    assert!(matches!(unknown, Err(TreeError::Storage(Error::Missing(_)))), "{unknown:?}");
+    assert_matches!(unknown, Err(TreeError::Storage(Error::Missing(_))));
 }
 
 #[tokio::test]
@@ -222,7 +223,7 @@ async fn reader_waits_for_memory() {
     let other = large("b");
     let in_use = trees.subtree(one).await.unwrap();
     let late = trees.subtree(other).await;
-    assert!(matches!(late, Err(TreeError::Storage(Error::Full { .. }))), "{late:?}");
+    assert_matches!(late, Err(TreeError::Storage(Error::Full { .. })));
     assert!(Arc::ptr_eq(&in_use, &trees.subtree(one).await.unwrap()));
     let (read, ()) = tokio::join!(trees.subtree(other), async {
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -242,7 +243,7 @@ async fn depth_is_limited_and_drop_does_not_recurse() {
     dropping.unwrap().join().unwrap();
     assert_no_leak(&trees);
     let deeper = trees.subtree(store.chain(2049)).await;
-    assert!(matches!(deeper, Err(TreeError::Invalid { .. })), "{deeper:?}");
+    assert_matches!(deeper, Err(TreeError::Invalid { .. }));
     assert_no_leak(&trees);
 }
 
@@ -325,10 +326,10 @@ async fn one_missing_blob_triggers_a_full_recheck() {
     let one = store.directory(&["1"], &[shared]);
     let other = store.directory(&["2"], &[shared, store.directory(&["x"], &[])]);
     let [seen_file, unseen_file] = ["s", "x"].map(|name| Digest::of(F, name.as_bytes()));
-    assert!(matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_)));
+    assert_matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_));
     // The loss of a recently confirmed blob goes unnoticed for a few seconds.
     let bytes = store.remove_blob(seen_file);
-    assert!(matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_)));
+    assert_matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_));
     // Another missing blob triggers a full check, which reports both.
     store.remove_blob(unseen_file);
     let TreePresence::Missing(missing) = trees.find(other).await.unwrap() else {
@@ -341,7 +342,7 @@ async fn one_missing_blob_triggers_a_full_recheck() {
     };
     assert_eq!(missing, [seen_file]);
     store.add(bytes);
-    assert!(matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_)));
+    assert_matches!(trees.find(one).await.unwrap(), TreePresence::Complete(_));
     // A directory can be missing from the store while it is still in memory.
     let in_use = trees.subtree(one).await.unwrap();
     store.remove_blob(shared);

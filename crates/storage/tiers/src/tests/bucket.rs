@@ -1,5 +1,7 @@
 //! Nodes that share a bucket as their backing store.
 
+use std::assert_matches;
+
 use bbb_bucket::{Bucket, BucketSettings, ObjectClients};
 use bbb_digest::{Digest, Function};
 use bbb_store::{ActionResult, CasExt as _, Error, ReadOptions, conformance};
@@ -141,8 +143,8 @@ async fn outage_fails_only_calls_that_need_the_bucket() {
         node.cas().put(absent, b"absent".to_vec().into()),
     )
     .await;
-    assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
-    assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
+    assert_matches!(got, Err(Error::Unavailable { .. }));
+    assert_matches!(put, Err(Error::Unavailable { .. }));
     assert_eq!(node.cas().get_bytes(digest, 100).await.unwrap().len(), 100);
     // Answered from the index.
     assert!(node.cas().find_missing(&[digest]).await.unwrap().is_empty());

@@ -1,5 +1,6 @@
 //! Large blobs that are assembled from the chunks of cached ones.
 
+use std::assert_matches;
 use std::collections::HashMap;
 
 use bbb_digest::Function;
@@ -59,7 +60,7 @@ async fn a_wrong_list_of_intact_chunks_fails_the_read() {
         let read = layer.get(wanted, ReadOptions::ALL).await.unwrap().into_bytes().await;
         match listed {
             b"cba" => assert!(read.unwrap() == content(b"cba")),
-            _ => assert!(matches!(read, Err(Error::Mismatch { .. }))),
+            _ => assert_matches!(read, Err(Error::Mismatch { .. })),
         }
     }
 }

@@ -3,6 +3,7 @@
 //! A *fetch* copies a blob from the backing store, `rig.remote`, to the local cache. *Frames* are
 //! the blob's zstd form, which a fetch keeps in a temporary file for readers that want it.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 
 use bbb_store::{Content, Encoding, Error, ReadOptions, conformance};
@@ -97,7 +98,7 @@ async fn end_of_a_blob_is_withheld_until_its_hash_is_verified() {
         }
     });
     for got in future::join_all(readers).await {
-        assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
+        assert_matches!(got, Err(Error::Unavailable { .. }));
     }
     // The failure is not cached.
     rig.remote.corrupts_reads.store(false, Ordering::SeqCst);
@@ -220,7 +221,7 @@ async fn stopping_ends_fetches_and_their_readers() {
     let blob = rig.cas.get(digest, ReadOptions::ALL).await.unwrap();
     assert_eq!(rig.group.shut_down(Duration::from_secs(60)).await, 0);
     let read = conformance::read_all(blob).await;
-    assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+    assert_matches!(read, Err(Error::Unavailable { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -287,7 +288,7 @@ async fn read_of_corrupt_frames_fails_before_the_end() {
     let blob = rig.cas.get(digest, ReadOptions::ALL_ZSTD).await.unwrap();
     assert_eq!(blob.encoding, Encoding::Zstd);
     let read = conformance::read_all(blob).await;
-    assert!(matches!(read, Err(Error::Unavailable { .. })), "{read:?}");
+    assert_matches!(read, Err(Error::Unavailable { .. }));
     assert!(!rig.is_local(digest).await);
     until(|| rig.temporary_files() == 0).await;
 }

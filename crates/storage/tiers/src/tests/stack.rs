@@ -1,6 +1,6 @@
 //! The guarantees of the combined store.
 
-use std::{io, sync::atomic::Ordering, task::Poll};
+use std::{assert_matches, io, sync::atomic::Ordering, task::Poll};
 
 use bbb_digest::{Digest, Function};
 use bbb_store::{
@@ -99,17 +99,17 @@ async fn backing_store_fault_is_not_a_miss() {
         let (digest, bytes) = rig.remote.add_blob(len);
         for wanted in [ReadOptions::ALL, ReadOptions::part(1, Some(5))] {
             let got = rig.cas.get(digest, wanted).await;
-            assert!(matches!(got, Err(Error::Unavailable { .. })), "{got:?}");
+            assert_matches!(got, Err(Error::Unavailable { .. }));
         }
         let missing = rig.cas.find_missing(&[digest]).await;
-        assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
+        assert_matches!(missing, Err(Error::Unavailable { .. }));
         let put = rig.cas.put(digest, bytes.into()).await;
-        assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
+        assert_matches!(put, Err(Error::Unavailable { .. }));
         let pinned = rig.files();
         let pinned = pinned.pin(Digest::of(Function::Sha256, b"absent"), false).await;
-        assert!(matches!(pinned, Err(Error::Unavailable { .. })), "{pinned:?}");
+        assert_matches!(pinned, Err(Error::Unavailable { .. }));
         let result = rig.results.get(digest).await;
-        assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
+        assert_matches!(result, Err(Error::Unavailable { .. }));
     }
     // Cached blobs stay readable.
     assert_eq!(rig.cas.get_bytes(local_digest, 100).await.unwrap().len(), 100);
@@ -156,7 +156,7 @@ async fn corrupt_blob_is_neither_served_nor_cached() {
                 Ok(blob) => conformance::read_all(blob).await,
                 Err(error) => Err(error),
             };
-            assert!(matches!(got, Err(Error::Unavailable { .. })), "{len}: {got:?}");
+            assert_matches!(got, Err(Error::Unavailable { .. }), "{len}: {got:?}");
             rig.until_no_fetch_runs().await;
             assert!(!rig.is_local(digest).await);
         }
@@ -263,12 +263,12 @@ async fn stream_errors_are_reported_while_the_backing_store_hangs() {
     let other = Digest::from_raw(Function::Sha256, other.hash(), 9 << 20).unwrap();
     let (source, _) = watched_source(&bytes, Encoding::Identity, None);
     let stored = rig.cas.put(other, source).await;
-    assert!(matches!(stored, Err(Error::Mismatch { .. })), "{stored:?}");
+    assert_matches!(stored, Err(Error::Mismatch { .. }));
     let digest = Digest::of(Function::Sha256, &bytes);
     let gone = io::Error::new(io::ErrorKind::ConnectionReset, "on purpose");
     let (source, _) = watched_source(&bytes.slice(..8 << 20), Encoding::Identity, Some(gone));
     let stored = rig.cas.put(digest, source).await;
-    assert!(matches!(stored, Err(Error::Interrupted { .. })), "{stored:?}");
+    assert_matches!(stored, Err(Error::Interrupted { .. }));
     assert!(!rig.is_local(digest).await && !rig.is_local(other).await);
 }
 
@@ -330,12 +330,12 @@ async fn pin_fetches_the_blob_for_linking() {
     }
     assert_eq!(rig.remote.gets(), 2);
     let absent = files.pin(Digest::of(Function::Sha256, b"absent"), false).await;
-    assert!(matches!(absent, Err(Error::Missing(_))), "{absent:?}");
+    assert_matches!(absent, Err(Error::Missing(_)));
     let small = Rig::new(4096);
     let files = small.files();
     for len in [10_000, 5 << 20] {
         let (digest, _) = small.remote.add_blob(len);
         let pinned = files.pin(digest, /* executable */ false).await;
-        assert!(matches!(pinned, Err(Error::Full { .. })), "{pinned:?}");
+        assert_matches!(pinned, Err(Error::Full { .. }));
     }
 }

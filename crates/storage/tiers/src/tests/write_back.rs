@@ -7,7 +7,7 @@
 mod gathering;
 mod large_trees;
 
-use std::{io::Write as _, path::Path, sync::atomic::Ordering};
+use std::{assert_matches, io::Write as _, path::Path, sync::atomic::Ordering};
 
 use bbb_digest::{Digest, Function};
 use bbb_reapi::proto::reapi;
@@ -107,7 +107,7 @@ async fn writes_succeed_during_an_outage_and_are_uploaded_afterwards() {
     assert_eq!(rig.results.get(action("one")).await.unwrap().unwrap().exit_code, 2);
     // For a blob that is not pending, the answer is unavailable, not missing.
     let missing = rig.cas.find_missing(&[action("absent")]).await;
-    assert!(matches!(missing, Err(Error::Unavailable { .. })), "{missing:?}");
+    assert_matches!(missing, Err(Error::Unavailable { .. }));
     let waiting = rig.tiers.pending_counts();
     assert_eq!((waiting.blobs, waiting.set_aside, waiting.written), (3, 0, 0));
 
@@ -168,7 +168,7 @@ async fn node_without_write_back_uploads_leftovers() {
     rig.results.put(action("one"), result_of(digest, 2)).await.unwrap();
     let bytes = conformance::data(10);
     let put = rig.cas.put(Digest::of(Function::Sha256, &bytes), bytes.into()).await;
-    assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
+    assert_matches!(put, Err(Error::Unavailable { .. }));
     rig.remote.is_down.store(false, Ordering::SeqCst);
     until_written(&rig.tiers).await;
     assert!(rig.remote.has(digest));
@@ -186,7 +186,7 @@ async fn writes_through_when_the_queue_is_full() {
     let bytes = conformance::data(600);
     let digest = Digest::of(Function::Sha256, &bytes);
     let put = rig.cas.put(digest, bytes.clone().into()).await;
-    assert!(matches!(put, Err(Error::Unavailable { .. })), "{put:?}");
+    assert_matches!(put, Err(Error::Unavailable { .. }));
     rig.remote.is_down.store(false, Ordering::SeqCst);
     rig.cas.put(digest, bytes.into()).await.unwrap();
     until_written(&rig.tiers).await;

@@ -3,7 +3,7 @@
 //! If the backing store or the client is slow, the first upload to the backing store is dropped,
 //! the blob goes to the local cache alone, and a second upload starts from there.
 
-use std::{io, sync::atomic::Ordering};
+use std::{assert_matches, io, sync::atomic::Ordering};
 
 use bbb_digest::{Digest, Function};
 use bbb_store::{Encoding, Error, Source, SourceContent, conformance, zstd};
@@ -118,5 +118,5 @@ async fn write_never_fails_with_missing() {
         Digest::of(Function::Sha256, b"evicted"),
     )
     .await;
-    assert!(matches!(stored, Err(Error::Unavailable { .. })), "{stored:?}");
+    assert_matches!(stored, Err(Error::Unavailable { .. }));
 }

@@ -44,10 +44,13 @@ pub(super) struct Applier<'a> {
 
 impl<'a> Applier<'a> {
     pub(super) fn new(sent @ SentCheckout { checkout, listing, .. }: SentCheckout<'a>) -> Self {
-        let submodules = listing.repositories.iter().filter_map(|it| it.submodule.as_ref());
-        let folders =
-            submodules.chain([checkout]).flat_map(|it| [&it.git_folder, &it.common_folder]);
-        let git_folders = folders.filter_map(|it| Some(identity(&it.metadata().ok()?))).collect();
+        let submodules =
+            listing.repositories.iter().filter_map(|repository| repository.submodule.as_ref());
+        let folders = submodules
+            .chain([checkout])
+            .flat_map(|repository| [&repository.git_folder, &repository.common_folder]);
+        let git_folders =
+            folders.filter_map(|folder| Some(identity(&folder.metadata().ok()?))).collect();
         let lasting = listing.submodules.iter().chain([&checkout.subfolder]).map(String::as_str);
         Self {
             sent,
@@ -105,7 +108,8 @@ impl<'a> Applier<'a> {
         }
         let absolute = self.sent.checkout.root.join(path);
         let found = metadata(&absolute)?;
-        let current = found.as_ref().map(|it| self.entry_at(&absolute, it)).transpose()?.flatten();
+        let current =
+            found.as_ref().map(|found| self.entry_at(&absolute, found)).transpose()?.flatten();
         let (current_content, current_git_entry) = current.unzip();
         if current_content == content {
             return Ok(false);
@@ -153,18 +157,19 @@ impl<'a> Applier<'a> {
 
     /// Those of `paths` that the git of their repository ignores.
     fn ignored<'p>(&self, paths: impl Iterator<Item = &'p str>) -> anyhow::Result<HashSet<String>> {
-        let (mut paths, mut ignored) = (Vec::from_iter(paths), HashSet::new());
+        let mut paths = Vec::from_iter(paths);
+        let mut ignored = HashSet::new();
         // A submodule comes after the repository around it.
         for listed in self.sent.listing.repositories.iter().rev() {
             let own = paths.extract_if(.., |path| path.starts_with(&listed.prefix));
             // Without the dot, a colon would begin git's magic.
             let input =
-                String::from_iter(own.map(|it| format!("./{}\0", &it[listed.prefix.len()..])));
+                String::from_iter(own.map(|path| format!("./{}\0", &path[listed.prefix.len()..])));
             if !input.is_empty() {
                 let repository = listed.submodule.as_ref().unwrap_or(self.sent.checkout);
                 let git = repository.git(&["check-ignore", "-z", "--stdin", "--no-index"])?;
                 let found = String::from_utf8(git.matches_in(&input)?)?;
-                let found = found.split_terminator('\0').filter_map(|it| it.strip_prefix("./"));
+                let found = found.split_terminator('\0').filter_map(|path| path.strip_prefix("./"));
                 ignored.extend(found.map(|path| [&listed.prefix, path].concat()));
             }
         }
@@ -201,7 +206,7 @@ impl<'a> Applier<'a> {
 /// Whether some file system takes `name` for `.git`. HFS+ skips invisible characters. Those of
 /// Windows skip trailing dots and spaces, and have short names and streams.
 fn may_be_git_folder(name: &str) -> bool {
-    let is_invisible = |it| matches!(it, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
+    let is_invisible = |character| matches!(character, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
     let name = name.replace(is_invisible, "");
     let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
     name.eq_ignore_ascii_case(".git") || name.eq_ignore_ascii_case("git~1")

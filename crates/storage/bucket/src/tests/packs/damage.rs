@@ -1,5 +1,6 @@
 //! Damaged packs and indexes, for readers and for `bucket check`.
 
+use std::assert_matches;
 use std::slice::from_ref;
 
 use bbb_store::Error;
@@ -16,8 +17,8 @@ async fn a_damaged_blob_fails_once_and_is_then_missing_on_all_nodes() {
     node.put_all(&all).await;
     for blob in &all[..2] {
         world.damage("v2/packs", &blob.bytes[blob.bytes.len() - 50..]).await;
-        assert!(matches!(node.read(blob).await, Err(Error::Unavailable { .. })));
-        assert!(matches!(other.read(blob).await, Err(Error::Missing(_))));
+        assert_matches!(node.read(blob).await, Err(Error::Unavailable { .. }));
+        assert_matches!(other.read(blob).await, Err(Error::Missing(_)));
     }
     node.read(&all[2]).await.unwrap();
     let (requests, _) = other.cost(other.put_all(&all)).await;

@@ -1,5 +1,7 @@
 //! Expiry by age and by size, and the space that compaction frees.
 
+use std::assert_matches;
+
 use bbb_bucket_client::BucketSettings;
 use bbb_store::{Error, ReadOptions};
 use futures::TryStreamExt as _;
@@ -68,7 +70,7 @@ async fn the_bucket_shrinks_to_what_is_in_use() {
     assert!(stored_bytes < 100 * 4000 * 13 / 10, "{stored_bytes}");
     assert_eq!(node.bucket.stats().expired, 301);
     assert_eq!(node.result("unused").await.unwrap(), None);
-    assert!(matches!(node.read(&all[1]).await, Err(Error::Missing(_))));
+    assert_matches!(node.read(&all[1]).await, Err(Error::Missing(_)));
     world.start(expiring(HOUR)).await.read_all(&used).await;
     assert_eq!(world.check(false).await.problems, [""; 0]);
 }
@@ -114,7 +116,7 @@ async fn a_size_limit_evicts_the_least_recently_used_after_the_promise() {
     sleep(10 * HOUR).await;
     assert!(world.stored_bytes().await < limit_bytes);
     let missing = [node.missing(&oldest).await, node.missing(&old).await, node.missing(&new).await];
-    assert!(matches!(missing, [0, 5..=16, 0]), "{missing:?}");
+    assert_matches!(missing, [0, 5..=16, 0]);
 }
 
 /// The bounds that `docs/concepts/expiry.md` states.

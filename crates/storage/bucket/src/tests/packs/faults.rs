@@ -1,6 +1,6 @@
 //! A server that is down, or takes one write a second to each key.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bbb_bucket_client::ObjectClients;
 use bbb_lifecycle::TaskGroup;
@@ -23,7 +23,7 @@ async fn calls_are_unavailable_during_an_outage_and_then_recover() {
     let began = Instant::now();
     let put = node.cas.put(new[0].digest, new[0].bytes.clone().into());
     for failed in <[_; 2]>::from(join(node.read(&stored[0]), put).await) {
-        assert!(matches!(failed, Err(Error::Unavailable { .. })), "{failed:?}");
+        assert_matches!(failed, Err(Error::Unavailable { .. }));
     }
     assert!(began.elapsed() <= settings().deadline + Duration::from_secs(1));
     // Retries hide an outage that ends before the deadline.

@@ -1,6 +1,6 @@
 //! Objects are deleted, and the nodes recover by themselves.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use bbb_bucket_client::BucketSettings;
 use bbb_bucket_packs::BucketFindings;
@@ -37,7 +37,7 @@ async fn one_failed_read_retires_all_absent_packs_on_all_nodes() {
     lost.extend(packs_of(&other, 5).await);
     assert_eq!(world.delete("v2/packs").await, 10);
     let kept = packs_of(&other, 1).await;
-    assert!(matches!(node.read(&lost[0]).await, Err(Error::Missing(_))));
+    assert_matches!(node.read(&lost[0]).await, Err(Error::Missing(_)));
     assert_eq!(node.missing(&lost).await, 10);
     let finding = node.bucket.findings().damaged.unwrap();
     assert!(
@@ -283,7 +283,7 @@ async fn a_failing_bucket_has_lost_nothing() {
     let node = world.start(expiring(4 * HOUR)).await;
     let all = packs_of(&node, 2).await;
     node.link.set(Faults { outage: true, ..Faults::default() });
-    assert!(matches!(node.read(&all[0]).await, Err(Error::Unavailable { .. })));
+    assert_matches!(node.read(&all[0]).await, Err(Error::Unavailable { .. }));
     sleep(2 * HOUR).await;
     assert!(node.bucket.findings().overdue.is_some());
     node.link.set(Faults::default());

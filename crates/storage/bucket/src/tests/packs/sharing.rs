@@ -1,6 +1,7 @@
 //! What one node has acknowledged, the others serve.
 
 use std::{
+    assert_matches,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -63,14 +64,11 @@ async fn an_outage_is_no_miss_and_writes_resume_after_it() {
     node.link.set(Faults { outage: true, ..Faults::default() });
     sleep(MINUTE).await;
     assert_eq!(node.missing(&all[..1]).await, 0);
-    assert!(matches!(
-        node.cas.find_missing(&[all[1].digest]).await,
-        Err(Error::Unavailable { .. })
-    ));
-    assert!(matches!(node.result("action").await, Err(Error::Unavailable { .. })));
+    assert_matches!(node.cas.find_missing(&[all[1].digest]).await, Err(Error::Unavailable { .. }));
+    assert_matches!(node.result("action").await, Err(Error::Unavailable { .. }));
     sleep(HOUR).await;
     node.link.set(Faults { full: true, ..Faults::default() });
-    assert!(matches!(node.put_result("action", 1).await, Err(Error::Full { .. })));
+    assert_matches!(node.put_result("action", 1).await, Err(Error::Full { .. }));
     node.link.set(Faults::default());
     node.put_all(&all).await;
     world.start(settings()).await.read_all(&all).await;
@@ -86,7 +84,7 @@ async fn an_outage_delays_the_stop_of_a_node_by_seconds_and_acknowledges_nothing
         sleep(Duration::from_millis(100)).await;
         node.group.shut_down(Duration::from_secs(3)).await
     });
-    assert!(matches!(written, Err(Error::Unavailable { .. })), "{written:?}");
+    assert_matches!(written, Err(Error::Unavailable { .. }));
     assert_eq!(tasks_left, 0);
 }
 

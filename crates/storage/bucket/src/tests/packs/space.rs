@@ -1,6 +1,7 @@
 //! The bucket reaches its quota.
 
 use std::{
+    assert_matches,
     slice::from_ref,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -35,7 +36,7 @@ async fn write(node: &Node) -> Result<(), Error> {
 
 async fn expect_refusal(node: &Node) {
     let outcome = write(node).await;
-    assert!(matches!(outcome, Err(Error::Full { .. })), "{outcome:?}");
+    assert_matches!(outcome, Err(Error::Full { .. }));
     sleep(Duration::from_millis(100)).await;
 }
 

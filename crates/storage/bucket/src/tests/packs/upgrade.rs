@@ -1,5 +1,6 @@
 //! The change from format 1 to format 2.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bbb_bucket_client::{BucketError, ObjectClients, store::BucketClient};
@@ -93,7 +94,7 @@ async fn a_node_refuses_to_start_while_a_member_uses_format_1() {
     world.add_old_member().await;
     let refused = world.try_start(settings()).await.unwrap_err();
     let line = refused.to_string();
-    assert!(matches!(refused, BucketError::Upgrade { .. }), "{line}");
+    assert_matches!(refused, BucketError::Upgrade { .. }, "{line}");
     assert!(line.contains("stop them") && line.contains("bucket upgrade --force"), "{line}");
     assert!(world.list("v2").await.is_empty());
     // The member has crashed.
@@ -171,8 +172,8 @@ async fn a_damaged_object_of_format_1_can_be_uploaded_again() {
     let all = world.with_format_1().await;
     world.damage("v1", &all[0].bytes).await;
     let node = world.start(settings()).await;
-    assert!(matches!(node.read(&all[0]).await, Err(Error::Unavailable { .. })));
-    assert!(matches!(node.read(&all[0]).await, Err(Error::Missing(_))));
+    assert_matches!(node.read(&all[0]).await, Err(Error::Unavailable { .. }));
+    assert_matches!(node.read(&all[0]).await, Err(Error::Missing(_)));
     assert_eq!(node.missing(&all).await, 1);
     node.put_all(&all[..1]).await;
     world.assert_opens_whole(&all).await;
