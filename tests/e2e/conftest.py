@@ -11,7 +11,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from harness import needs, turns
+from harness import needs, passes, turns
 from harness.isolation import Sandbox
 from harness.scripts import Script
 from xdist.scheduler import LoadScopeScheduling
@@ -65,9 +65,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_named = any(path.is_relative_to(SUITES / suite_of(item)) for path in named)
         return IS_LONG or is_named or config.option.markexpr != "" or not item.get_closest_marker("release")
 
-    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    finished = passes.finished([item for item in items if is_selected(item)])
+    config.hook.pytest_deselected(items=[item for item in items if item in finished or not is_selected(item)])
+    remaining = [item for item in items if is_selected(item) and item not in finished]
     # The punctual suites take longest, so they start first.
-    items[:] = sorted(filter(is_selected, items), key=lambda item: (turns.runs_alone(item), not item.get_closest_marker("punctual")))
+    items[:] = sorted(remaining, key=lambda item: (turns.runs_alone(item), not item.get_closest_marker("punctual")))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -127,6 +129,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         if not next_in_sandbox:
             stash[SANDBOX].close()
             del stash[SANDBOX]
+    passes.record(item, reports)
     for report in reports:
         item.ihook.pytest_runtest_logreport(report=report)
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)

@@ -1,0 +1,21 @@
+"""Lets a stopped run go on where it was. The file BBB_PASSES lists the tests that have passed."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+
+def record(item: pytest.Item, reports: Sequence[pytest.TestReport]) -> None:
+    if (path := os.environ.get("BBB_PASSES")) and reports and all(report.passed for report in reports):
+        with open(path, "a") as passes:
+            print(item.nodeid, file=passes)
+
+
+def finished(items: Sequence[pytest.Item]) -> set[pytest.Item]:
+    """The tests of the suites in which all have passed. The tests of one suite may depend on each other."""
+    path = Path(os.environ.get("BBB_PASSES") or os.devnull)
+    passed = set(path.read_text().splitlines() if path.exists() else [])
+    unfinished = {item.path.parent for item in items if item.nodeid not in passed}
+    return {item for item in items if item.path.parent not in unfinished}
