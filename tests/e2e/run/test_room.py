@@ -101,8 +101,11 @@ async def test_a_limit_that_ends_a_call_is_named(cluster: Cluster, work: Path) -
 @pytest.mark.parametrize("job, code", [("", 0), ("1", OWN_FAILURE)])
 async def test_a_runner_that_cannot_start_a_command_is_replaced_outside_of_ci(checkout: Checkout, job: str, code: int) -> None:
     checkout.environment |= {"BBB_JOB": job} if job else {}
+    await checkout.shell("touch ~/first")
     await checkout.run("perl", "-e", "while (defined(my $pid = fork)) { exec 'sleep', 600 unless $pid }")
-    assert LOST_RUNNER in (await checkout.run("true", code=code)).stderr
+    after = await checkout.shell("test -e ~/first && echo same runner || echo new runner", code=code)
+    assert LOST_RUNNER in after.stderr and "cannot start another process" in after.stderr
+    assert after.stdout == ("" if job else "new runner\n")
 
 
 async def test_an_idle_runner_gives_its_memory_to_an_action(checkout: Checkout, cluster: Cluster, node: Node) -> None:
