@@ -25,8 +25,9 @@ const GROUPS: [&str; 10] = [
 ];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); 76] = [
+const LAYERS: [(&str, u8); _] = [
     ("bbb-dyn-async", 0),
+    ("bbb-masking", 0),
     ("bbb-digest", 1),
     ("bbb-lifecycle", 1),
     ("bbb-metrics", 1),

@@ -15,15 +15,11 @@ use bbb_rows::{ActionRow, Timestamp};
 use bbb_store::Cas;
 use futures::future::join_all;
 use http::StatusCode;
-use regex::bytes::{Regex, RegexBuilder};
 
 use crate::error::{Error, Result};
 use crate::request::PageRequest;
 use crate::site::Site;
 
-/// The lengths of the values that are masked wherever they stand, as in `bbb-build-events`.
-const MIN_VALUE_BYTES: usize = 8;
-const MAX_VALUE_BYTES: usize = 4096;
 /// The most actions whose variables are read for one text.
 const MAX_ACTIONS: usize = 32;
 /// How many of a target's latest rows are searched for a test's action, before those of its build.
@@ -147,7 +143,7 @@ impl Secrets {
     }
 
     fn with_variables(self, variables: &[(String, String)]) -> Self {
-        Self { rules: bbb_action_diff::with_secret_values(&self.rules, variables), ..self }
+        Self { rules: self.rules.with_variables(variables), ..self }
     }
 
     /// Fails while no output may be shown.
@@ -163,7 +159,7 @@ impl Secrets {
 
     /// Equal if the same values are masked.
     pub(crate) fn fingerprint(&self) -> u64 {
-        let masked = (&self.rules.secrets, self.hidden_because);
+        let masked = (self.rules.secrets.values(), self.hidden_because);
         BuildHasherDefault::<DefaultHasher>::new().hash_one(masked)
     }
 
@@ -188,17 +184,6 @@ impl Secrets {
 
     pub(crate) fn screen(&self, output: &[u8]) -> Screen {
         ansi::parse(self.output(output).as_bytes())
-    }
-
-    /// Matches the known values, the longest first. `None` if there are none.
-    fn values_pattern(&self) -> Option<Regex> {
-        let is_masked = |value: &&String| (MIN_VALUE_BYTES..MAX_VALUE_BYTES).contains(&value.len());
-        let mut values = Vec::from_iter(self.rules.secrets.iter().filter(is_masked));
-        values.sort_by_key(|value| std::cmp::Reverse(value.len()));
-        let literals = Vec::from_iter(values.into_iter().map(|value| regex::escape(value)));
-        // The size of a command bounds that of the pattern.
-        let pattern = RegexBuilder::new(&literals.join("|")).size_limit(usize::MAX).build();
-        pattern.ok().filter(|_| !literals.is_empty())
     }
 }
 

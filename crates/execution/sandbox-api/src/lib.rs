@@ -18,7 +18,6 @@
 mod error;
 mod exit;
 mod features;
-mod masking;
 mod os;
 pub mod program;
 pub mod removal;
@@ -37,7 +36,6 @@ use bbb_dyn_async::dyn_async;
 pub use error::{Error, StartError};
 pub use exit::{Exit, OverlayEffect, Status, Usage};
 pub use features::{Capabilities, Enforced, Enforcement, HostUser, SandboxFeatures};
-pub use masking::{MaskExtent, mask_report};
 pub use removal::remove_tree;
 pub use request::{
     CacheMount, DEFAULT_GRACE, DEFAULT_MOUNT_POINT, DEFAULT_SEARCH_PATH, ExecRoot, ImageRoot,

@@ -11,12 +11,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use bbb_masking::{Extent, Masker, Secrets};
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{OFlags, Stat};
 use rustix::io::Errno;
-
-use crate::masking::Masker;
 
 /// Bytes copied at a time: the default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -123,8 +122,9 @@ impl Streams {
 
     /// Keeps `secrets` out of the files. Call it before the first copy.
     pub fn mask(&mut self, secrets: &[String]) {
+        let secrets = Secrets::new(secrets, Extent::Parts);
         for stream in &mut self.streams {
-            stream.masker = Masker::new(secrets);
+            stream.masker = (!secrets.is_empty()).then(|| secrets.live_masker());
         }
     }
 
@@ -132,7 +132,7 @@ impl Streams {
     pub fn finish(&mut self) {
         self.copy();
         for stream in &mut self.streams {
-            if let Some(masker) = stream.masker.take()
+            if let Some(mut masker) = stream.masker.take()
                 && let Err(truncation) = stream.append(&masker.finish())
             {
                 self.truncation.get_or_insert(truncation);

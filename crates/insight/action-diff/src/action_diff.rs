@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::json;
 use crate::load::{Error, read_action, read_command};
-use crate::mask::{Masker, with_secret_values};
+use crate::mask::Masker;
 use crate::text_diff::{DiffLine, changed_secret, diff_on_blocking_thread, shortened};
 use crate::tree_diff::{TreeDiff, diff_trees};
 
@@ -119,7 +119,7 @@ pub async fn diff_actions(
 
 /// An input, such as a test's log, can hold the secret variables of either action.
 fn rules_for_inputs(rules: &Arc<Redaction>, sides: [&ActionSide; 2]) -> Arc<Redaction> {
-    with_secret_values(rules, sides.into_iter().flat_map(|side| &side.command.environment))
+    rules.with_variables(sides.into_iter().flat_map(|side| &side.command.environment))
 }
 
 /// One of the two compared actions, with its command.

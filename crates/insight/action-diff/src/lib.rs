@@ -33,7 +33,7 @@ pub use explanation::{EarlierBuild, Explanation, explain_against};
 pub use load::{
     Error, action_digest, if_readable, parse_digest, read_action, read_command, read_directory,
 };
-pub use mask::{MASK, with_secret_values};
+pub use mask::MASK;
 pub use outputs::{conflict_files, outputs};
 pub use terminal::Printable;
 pub use text_diff::{DiffLine, LineKind, TextDiff, diff_text};

@@ -9,34 +9,6 @@ use bbb_reapi::Command;
 /// What is shown in place of a secret.
 pub const MASK: &str = "<redacted>";
 
-/// The `rules`, which also mask the values of the secret ones among `variables` wherever they
-/// stand.
-pub fn with_secret_values<'a>(
-    rules: &Arc<Redaction>,
-    variables: impl IntoIterator<Item = &'a (String, String)>,
-) -> Arc<Redaction> {
-    // `Redaction::text` returns `Some` only if it masks something, so this asks whether the name
-    // marks a secret.
-    let is_secret = |(name, _): &&(String, String)| rules.text(&format!("{name}=value")).is_some();
-    let mut rules = Redaction::clone(rules);
-    for spelling in variables.into_iter().filter(is_secret).flat_map(|(_, it)| spellings(it)) {
-        if !rules.secrets.contains(&spelling) {
-            rules.secrets.push(spelling);
-        }
-    }
-    Arc::new(rules)
-}
-
-/// A value as it is printed, and as the writers of `test.xml` escape it.
-fn spellings(value: &str) -> Vec<String> {
-    let value = value.trim_start_matches("Bearer ").trim_start_matches("Basic ");
-    let in_text = value.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let in_attribute = in_text.replace('"', "&quot;");
-    let with_apostrophe = ["&apos;", "&#39;", "&#x27;"].map(|it| in_attribute.replace('\'', it));
-    let of_go = in_text.replace('"', "&#34;").replace('\'', "&#39;");
-    [value.to_owned(), in_text, in_attribute, of_go].into_iter().chain(with_apostrophe).collect()
-}
-
 /// Masks the text of some commands, by the rules for build events.
 pub(crate) struct Masker(Redactor);
 

@@ -228,7 +228,7 @@ async fn masks_a_value_of_several_lines_and_one_at_the_cut_of_a_line() {
         let before = store.put(format!("{start}{}\n", values[0]).into()).await;
         let after = store.put(format!("{start}{}\n", values[1]).into()).await;
         let variables = values.map(|value| ("DB_PASSWORD".to_owned(), value));
-        let rules = crate::with_secret_values(&Arc::default(), &variables);
+        let rules = Arc::<bbb_build_events::Redaction>::default().with_variables(&variables);
         let (diff, _) = diff_blobs(&*store.cas, &rules, before, after).await.unwrap();
         let text = format!("{diff:?}");
         assert!(text.contains("Added") && !text.contains("made-up"), "{text}");

@@ -54,7 +54,7 @@ pub use model::{
 };
 pub use origin::describes_origin;
 pub use profile::{Profile, Span};
-pub use redact::{FingerprintKey, Redaction, Redactor, SecretPattern};
+pub use redact::{FingerprintKey, KnownSecrets, Redaction, Redactor, SecretPattern};
 pub use sender::Sender;
 pub use store::{Backlog, Spool};
 pub use test_report::{CaseStatus, TestCase, TestReport};

@@ -5,6 +5,7 @@
 //! [`Redactor::text`] then sees every piece of text, so a new field is redacted by default.
 
 mod assignment;
+mod known;
 #[cfg(test)]
 mod tests;
 
@@ -17,11 +18,12 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 use bbb_platform::is_masked_name;
-use bbb_rows::{fingerprint, spelling::decode_twice_encoded};
+use bbb_rows::fingerprint;
 use bbb_sync::lock;
 use regex::bytes::{Regex, RegexBuilder};
 
 use self::assignment::{Assignment, AssignmentContext};
+pub use self::known::KnownSecrets;
 use crate::{
     model::{REDACTED, takes_arguments},
     origin,
@@ -39,8 +41,6 @@ const IDENTIFIERS: [&str; 6] = ["id", "label", "patterns", "name", "uri", "prima
 
 /// How many secrets of a stream are looked for in its text.
 const MAX_KNOWN_SECRETS: usize = 64;
-/// Their lengths. Shorter values would match ordinary words.
-const KNOWN_SECRET_BYTES: Range<usize> = 8..4096;
 
 /// The built-in patterns, each with the text that replaces its secret.
 #[expect(clippy::expect_used, reason = "constant patterns, which the tests compile")]
@@ -80,8 +80,8 @@ pub struct Redaction {
     /// Further environment variables to keep, in any case; a final `*` matches the rest of a name
     /// (`--keep_env`).
     pub keep_env: Vec<String>,
-    /// The node's own secrets.
-    pub secrets: Vec<String>,
+    /// The node's own secrets, and those that [`Redaction::with_variables`] has added.
+    pub secrets: KnownSecrets,
     /// The key of the fingerprints of variables.
     pub fingerprint_key: FingerprintKey,
 }
@@ -112,6 +112,22 @@ impl Redaction {
     /// Returns text from outside of an event stream without its secrets, or `None` if it has none.
     pub fn text(self: &Arc<Self>, text: &str) -> Option<String> {
         Redactor::new(self).text("", text)
+    }
+
+    /// These rules, which also mask the values of the secret ones among `variables` wherever they
+    /// stand.
+    pub fn with_variables<'a>(
+        self: &Arc<Self>,
+        variables: impl IntoIterator<Item = &'a (String, String)>,
+    ) -> Arc<Self> {
+        let mut rules = Self::clone(self);
+        for (name, value) in variables {
+            let is_secret = self.text(&format!("{name}=value")).is_some();
+            if is_secret {
+                rules.secrets.add(value);
+            }
+        }
+        Arc::new(rules)
     }
 }
 
@@ -156,15 +172,13 @@ impl SecretPattern {
 #[derive(Clone)]
 pub struct Redactor {
     rules: Arc<Redaction>,
-    /// Secrets seen in options, longest first, to be removed wherever an action prints them.
-    known: Vec<String>,
+    /// Those of the rules, and those seen in options.
+    known: KnownSecrets,
 }
 
 impl Redactor {
     pub(crate) fn new(rules: &Arc<Redaction>) -> Self {
-        let mut redactor = Self { rules: Arc::clone(rules), known: Vec::new() };
-        rules.secrets.iter().for_each(|secret| redactor.remember_secret(secret));
-        redactor
+        Self { rules: Arc::clone(rules), known: rules.secrets.clone() }
     }
 
     /// A redactor that also removes the secret values of these environment variables, wherever they
@@ -223,10 +237,8 @@ impl Redactor {
     pub fn text(&self, field: &str, text: &str) -> Option<String> {
         let mut text = Cow::Borrowed(text);
         let is_identifier = IDENTIFIERS.contains(&field);
-        for secret in self.known.iter().filter(|_| !is_identifier) {
-            if text.contains(secret) {
-                text = text.replace(secret, MASK).into();
-            }
+        if !is_identifier && let Some(masked) = self.known.search().mask(&text, MASK) {
+            text = masked.into();
         }
         let own = self.rules.patterns.iter().map(|pattern| (pattern, MASK));
         for (pattern, mask) in own.chain(BUILT_IN.iter().map(|(pattern, mask)| (pattern, *mask))) {
@@ -350,21 +362,10 @@ impl Redactor {
             || self.rules.keep_env.iter().any(matches)
     }
 
-    /// Remembers a secret, within the limits on number and length, so that `text` removes it from
-    /// other text too.
+    /// Makes `text` remove a secret from other text too, within the limit on their number.
     fn remember_secret(&mut self, secret: &str) {
-        let secret = secret.trim_start_matches("Bearer ").trim_start_matches("Basic ");
-        if KNOWN_SECRET_BYTES.contains(&secret.len())
-            && self.known.len() < MAX_KNOWN_SECRETS
-            && !self.known.iter().any(|known| known == secret)
-        {
-            let position = self.known.partition_point(|known| known.len() > secret.len());
-            self.known.insert(position, secret.to_owned());
-            // Bazel encodes non-ASCII text as UTF-8 twice in options, but once in console output,
-            // so both spellings are remembered.
-            if let Some(printed) = decode_twice_encoded(secret) {
-                self.remember_secret(&printed);
-            }
+        if self.known.values().len() < MAX_KNOWN_SECRETS {
+            self.known.add(secret);
         }
     }
 }

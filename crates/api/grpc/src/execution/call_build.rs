@@ -2,6 +2,7 @@
 
 use bbb_access::{Caller, Rights};
 use bbb_build_events::{CallStart, Sender};
+use bbb_masking::{Extent, MASK, Secrets};
 use bbb_reapi::Command;
 use bbb_rows::CALL_ORIGIN_HEADER;
 use bbb_scheduler::Submission;
@@ -22,12 +23,9 @@ pub(super) fn start_of(
     let instance = submission.key.instance.clone();
     let scope = caller.scope_name(&instance).to_owned();
     let origin = headers.get(CALL_ORIGIN_HEADER).map_or(&[][..], |header| header.as_bytes());
-    let secrets = submission.secrets.expose().iter().map(|(_, value)| value.trim());
-    let mut secrets = Vec::from_iter(secrets.filter(|value| !value.is_empty()));
-    // One secret may contain another.
-    secrets.sort_by_key(|value| std::cmp::Reverse(value.len()));
-    let masked =
-        |word: &String| secrets.iter().fold(word.clone(), |word, value| word.replace(value, "***"));
+    let values = submission.secrets.expose().iter().map(|(_, value)| value);
+    let secrets = Secrets::new(values, Extent::WholeValues);
+    let masked = |word: &String| secrets.mask(word, MASK).unwrap_or_else(|| word.clone());
     CallStart {
         id: submission.invocation.to_string(),
         instance,

@@ -3,16 +3,16 @@
 //! A log gets all rules. In other text, only the known values of secrets are replaced, because the
 //! rules that go by a name would damage sources and outputs that hold no secret.
 
-use bbb_build_events::REDACTED;
+use bbb_action_diff::MASK;
+use bbb_masking::Masker;
 use bbb_store::Error;
 use bytes::Bytes;
 use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream, Fuse},
 };
-use regex::bytes::Regex;
 
-use super::{MAX_VALUE_BYTES, Secrets};
+use super::Secrets;
 use crate::memo::blocking;
 
 /// The least size of a piece, unless the file ends.
@@ -21,11 +21,12 @@ const XML_MASK: &str = "&lt;redacted&gt;";
 
 pub(crate) type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
-#[derive(Clone)]
 struct FileMask {
     secrets: Secrets,
-    /// Matches the known values, if there are any.
-    values: Option<Regex>,
+    /// Masks the known values.
+    values: Masker,
+    /// The end of a log's last piece, in which the rules may not see a secret yet.
+    unfinished_line: Vec<u8>,
     is_log: bool,
     is_xml: bool,
 }
@@ -37,58 +38,54 @@ pub(crate) fn is_log(name: &str) -> bool {
 
 /// The content of the file `name` without its secrets.
 pub(crate) fn masked(chunks: Chunks, name: &str, secrets: Secrets) -> Chunks {
+    let is_xml = name.ends_with(".xml");
     let mask = FileMask {
-        values: secrets.values_pattern(),
+        values: secrets.rules().secrets.search().masker(if is_xml { XML_MASK } else { MASK }),
         secrets,
+        unfinished_line: Vec::new(),
         is_log: is_log(name),
-        is_xml: name.ends_with(".xml"),
+        is_xml,
     };
-    let next = async |(mut chunks, mut piece, mask): (Fuse<Chunks>, Vec<u8>, FileMask)| {
+    let next = async |(mut chunks, mut mask): (Fuse<Chunks>, FileMask)| {
+        if chunks.is_done() {
+            return Ok(None);
+        }
+        let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES
             && let Some(chunk) = chunks.try_next().await?
         {
             piece.extend_from_slice(&chunk);
         }
-        if piece.is_empty() {
-            return Ok(None);
-        }
-        let rules = mask.clone();
         let is_last = chunks.is_done();
-        let split = blocking(move || rules.split(piece, is_last)).await;
-        let (output, rest) = split
+        let masked = blocking(move || (mask.push(&piece, is_last), mask)).await;
+        let (output, mask) = masked
             .map_err(|error| Error::unavailable("masking", std::io::Error::other(error.detail)))?;
-        Ok(Some((Bytes::from(output), (chunks, rest, mask))))
+        Ok(Some((Bytes::from(output), (chunks, mask))))
     };
-    stream::try_unfold((chunks.fuse(), Vec::new(), mask), next).boxed()
+    stream::try_unfold((chunks.fuse(), mask), next).boxed()
 }
 
 impl FileMask {
-    /// The masked start of `piece`, and the rest, in which a secret may have begun.
-    fn split(&self, mut piece: Vec<u8>, is_last: bool) -> (Vec<u8>, Vec<u8>) {
-        let rest = piece.split_off(if is_last { piece.len() } else { self.cut(&piece) });
-        let plain = format!("{REDACTED}>");
-        if let Some(values) = &self.values {
-            let mask = if self.is_xml { XML_MASK } else { &plain };
-            piece = values.replace_all(&piece, mask.as_bytes()).into_owned();
+    /// Takes the next piece of the file, and returns the masked bytes that can be sent now.
+    fn push(&mut self, piece: &[u8], is_last: bool) -> Vec<u8> {
+        let mut text = std::mem::take(&mut self.unfinished_line);
+        text.extend(self.values.push(piece));
+        if is_last {
+            text.extend(self.values.finish());
         }
-        if self.is_log {
-            let text = self.secrets.output(&piece);
-            // Bytes that are not UTF-8 stay, unless the rules have changed the piece.
-            if text != String::from_utf8_lossy(&piece) {
-                piece =
-                    if self.is_xml { text.replace(&plain, XML_MASK) } else { text }.into_bytes();
-            }
+        if !self.is_log {
+            return text;
         }
-        (piece, rest)
-    }
-
-    /// A place outside of all known values, and after a line if one ends in the second half.
-    fn cut(&self, piece: &[u8]) -> usize {
-        let latest = piece.len() - MAX_VALUE_BYTES;
-        let line_end = piece[..latest].iter().rposition(|byte| *byte == b'\n');
-        let cut = line_end.filter(|end| *end > latest / 2).map_or(latest, |end| end + 1);
-        let mut found = self.values.iter().flat_map(|values| values.find_iter(piece));
-        found.find(|value| value.range().contains(&cut)).map_or(cut, |value| value.start())
+        let line_end = text.iter().rposition(|byte| *byte == b'\n');
+        if let Some(end) = line_end.filter(|end| !is_last && *end > text.len() / 2) {
+            self.unfinished_line = text.split_off(end + 1);
+        }
+        let masked = self.secrets.output(&text);
+        // Bytes that are not UTF-8 stay, unless the rules have changed the piece.
+        if masked == String::from_utf8_lossy(&text) {
+            return text;
+        }
+        if self.is_xml { masked.replace(MASK, XML_MASK) } else { masked }.into_bytes()
     }
 }
 
@@ -111,7 +108,7 @@ mod tests {
         assert!(sent("test.log", log.as_bytes(), "").await == expected.as_bytes());
 
         let password = "two lines\nof a password";
-        for before in [PIECE_BYTES - 12, PIECE_BYTES - MAX_VALUE_BYTES - 12] {
+        for before in [PIECE_BYTES - 12, PIECE_BYTES - 28] {
             let text = format!("{}{password}{}", "x".repeat(before), "y".repeat(PIECE_BYTES));
             let expected = text.replace(password, "<redacted>");
             assert!(sent("out", text.as_bytes(), password).await == expected.as_bytes());

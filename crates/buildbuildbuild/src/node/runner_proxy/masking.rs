@@ -3,10 +3,7 @@
 //! Events also name blobs, such as `test.log`. A build tool may fetch those, so they never change.
 //! Instead the event gets the name of a masked copy, which is what pages then show.
 
-use std::{
-    io::{self, Read as _},
-    sync::{Arc, Mutex},
-};
+use std::io::{self, Read as _};
 
 use anyhow::Context as _;
 use axum::{
@@ -18,12 +15,12 @@ use bbb_build_events::{
     relay::{self, RelayedEvent},
 };
 use bbb_digest::{Digest, Function, InstanceName};
+use bbb_masking::{Extent, MASK, Secrets};
 use bbb_reapi::{
     BlobResource, Compressor,
     proto::bytestream::{ReadRequest, WriteRequest, byte_stream_client::ByteStreamClient},
 };
-use bbb_sandbox::{MaskExtent, mask_report};
-use bbb_sync::{Budget, lock, spawn_blocking};
+use bbb_sync::{Budget, spawn_blocking};
 use flate2::{Compression, read::MultiGzDecoder, write::GzEncoder};
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tonic::{body::Body, metadata::MetadataMap, transport::Channel};
@@ -34,21 +31,17 @@ const MAX_FILE_BYTES: u64 = 32 << 20;
 /// For the files of all streams of a worker.
 pub(super) const MEMORY_BYTES: u64 = 2 * MAX_FILE_BYTES;
 
-/// Preparing the search for the secrets takes longer than searching an event, so the events that
-/// have arrived are searched together.
+/// The events that have arrived go to a thread for blocking work together.
 const MAX_BATCH_EVENTS: usize = 256;
 
 const CONCURRENT_FILES: usize = 16;
 const WRITE_PIECE_BYTES: usize = 512 << 10;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
-/// Stands between the texts of a batch. No UTF-8 text has this byte, so no secret has it either.
-const SEPARATOR: u8 = 0xff;
-
 /// Masks the event streams of one connection.
 #[derive(Clone)]
 pub(super) struct EventMasker {
-    secrets: Arc<[String]>,
+    secrets: Secrets,
     channel: Channel,
     credential: HeaderValue,
     memory: Budget,
@@ -63,7 +56,7 @@ impl EventMasker {
         memory: &Budget,
     ) -> Option<Self> {
         (!secrets.is_empty()).then(|| Self {
-            secrets: spellings(secrets).into(),
+            secrets: Secrets::new(secrets, Extent::Parts),
             channel: channel.clone(),
             credential: credential.clone(),
             memory: memory.clone(),
@@ -84,8 +77,8 @@ impl EventMasker {
 
     /// The masked events as gRPC messages.
     async fn mask_batch(&self, events: Vec<RelayedEvent>) -> anyhow::Result<Vec<u8>> {
-        let secrets = Arc::clone(&self.secrets);
-        let mut events = spawn_blocking(move || mask_texts(&secrets, events)).await??;
+        let secrets = self.secrets.clone();
+        let mut events = spawn_blocking(move || mask_texts(&secrets, events)).await?;
         let mut copies = Vec::new();
         for (file, uri) in events.iter_mut().flat_map(RelayedEvent::diagnostic_blobs) {
             copies.push(self.replace_file(file, uri).boxed());
@@ -120,7 +113,7 @@ impl EventMasker {
         let _memory = self.memory.reserve(2 * digest.size_bytes()).await;
         let resource = BlobResource { instance, digest, compressor: Compressor::Identity };
         let bytes = self.read(&resource).await?;
-        let secrets = Arc::clone(&self.secrets);
+        let secrets = self.secrets.clone();
         let Some(masked) = spawn_blocking(move || mask_file(&secrets, &bytes)).await?? else {
             return Ok(None);
         };
@@ -166,40 +159,21 @@ impl EventMasker {
     }
 }
 
-/// The secrets, also as Bazel sends them in options: with their UTF-8 read as Latin-1.
-fn spellings(secrets: &[String]) -> Vec<String> {
-    let others = secrets.iter().filter(|secret| !secret.is_ascii());
-    let others = others.map(|secret| secret.trim().bytes().map(char::from).collect());
-    secrets.iter().cloned().chain(others).collect()
-}
-
-fn mask(secrets: &[String], text: &[u8]) -> io::Result<Vec<u8>> {
+fn mask(secrets: &Secrets, text: &[u8]) -> io::Result<Vec<u8>> {
     let mut masked = Vec::with_capacity(text.len());
-    mask_report(secrets, MaskExtent::Parts, text, &mut masked)?;
+    secrets.copy(text, &mut masked)?;
     Ok(masked)
 }
 
-fn mask_texts(secrets: &[String], mut events: Vec<RelayedEvent>) -> io::Result<Vec<RelayedEvent>> {
-    let texts = Mutex::new(Vec::new());
-    let collect = |text: &str| {
-        lock(&texts).extend(text.bytes().chain([SEPARATOR]));
-        None
-    };
-    events.iter_mut().for_each(|event| event.rewrite_text(&collect));
-    let texts = lock(&texts);
-    let masked = mask(secrets, &texts)?;
-    if masked != *texts {
-        let masked = Mutex::new(masked.split(|byte| *byte == SEPARATOR));
-        let next = |_: &str| {
-            Some(String::from_utf8_lossy(lock(&masked).next().unwrap_or_default()).into())
-        };
-        events.iter_mut().for_each(|event| event.rewrite_text(&next));
+fn mask_texts(secrets: &Secrets, mut events: Vec<RelayedEvent>) -> Vec<RelayedEvent> {
+    for event in &mut events {
+        event.rewrite_text(&|text| secrets.mask(text, MASK));
     }
-    Ok(events)
+    events
 }
 
 /// `None` if the file has no secret. Bazel compresses its profile, which names commands.
-fn mask_file(secrets: &[String], bytes: &[u8]) -> io::Result<Option<Vec<u8>>> {
+fn mask_file(secrets: &Secrets, bytes: &[u8]) -> io::Result<Option<Vec<u8>>> {
     if !bytes.starts_with(&GZIP_MAGIC) {
         return Ok(Some(mask(secrets, bytes)?).filter(|masked| masked != bytes));
     }
@@ -231,7 +205,7 @@ mod tests {
         let requests = script::encoded("sésame", texts.map(script::progress));
         let piece = |bytes: Vec<u8>| Ok(MessagePiece { bytes: bytes.into(), ends_message: true });
         let events = relay::events(stream::iter(requests).map(piece)).try_collect().await.unwrap();
-        let masked = mask_texts(&spellings(&["sésame".into()]), events).unwrap();
+        let masked = mask_texts(&Secrets::new(["sésame"], Extent::Parts), events);
         let masked = Vec::from_iter(masked.iter().map(RelayedEvent::encode));
         let build = script::fold(masked.iter().map(Vec::as_slice), 100);
         assert_eq!(build.log.head, "one ***\ntwo ***\nthree\n");
@@ -240,7 +214,7 @@ mod tests {
 
     #[test]
     fn only_a_file_with_a_secret_gets_a_copy_also_if_it_is_compressed() {
-        let secrets = ["sesame".to_owned()];
+        let secrets = Secrets::new(["sesame"], Extent::Parts);
         assert_eq!(mask_file(&secrets, b"open").unwrap(), None);
         assert_eq!(mask_file(&secrets, b"open sesame").unwrap().unwrap(), b"open ***");
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());

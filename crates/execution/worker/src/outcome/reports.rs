@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use bbb_sandbox_api::{MaskExtent, mask_report};
+use bbb_masking::{Extent, MASK, Secrets};
 
 use crate::{outcome::collect::OutputFile, stage::prepared::PreparedAction};
 
@@ -18,10 +18,8 @@ const COVERAGE_VARIABLES: [&str; 2] = ["COVERAGE_OUTPUT_FILE", "COVERAGE_DIR"];
 impl PreparedAction {
     /// `text` without the action's secrets.
     pub(crate) fn mask(&self, text: &str) -> String {
-        let mut masked = Vec::new();
-        let _cannot_fail =
-            mask_report(&self.secret_values(), MaskExtent::Parts, text.as_bytes(), &mut masked);
-        String::from_utf8_lossy(&masked).into()
+        let secrets = Secrets::new(self.secret_values(), Extent::Parts);
+        secrets.mask(text, MASK).unwrap_or_else(|| text.to_owned())
     }
 
     /// Replaces each text file among a test's `outputs` by a masked copy. Blocks.
@@ -38,20 +36,20 @@ impl PreparedAction {
             {
                 let extent = self.mask_extent(path);
                 *path = copies.join(format!("masked-{index}"));
-                mask_report(&secrets, extent, report, File::create_new(path)?)?;
+                Secrets::new(&secrets, extent).copy(report, File::create_new(path)?)?;
             }
         }
         Ok(())
     }
 
     /// Coverage data lists source files, whose paths may share a name with a secret URL.
-    fn mask_extent(&self, output: &Path) -> MaskExtent {
+    fn mask_extent(&self, output: &Path) -> Extent {
         let is_coverage = self.loaded.command.environment.iter().any(|(name, value)| {
             COVERAGE_VARIABLES.contains(&name.as_str())
                 && !value.is_empty()
                 && output.ancestors().any(|path| path.ends_with(value))
         });
-        if is_coverage { MaskExtent::WholeValues } else { MaskExtent::Parts }
+        if is_coverage { Extent::WholeValues } else { Extent::Parts }
     }
 }
 

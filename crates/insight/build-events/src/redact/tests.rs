@@ -19,7 +19,7 @@ fn redactor_with_key(secret: &str) -> Redactor {
     Redactor::new(&Arc::new(Redaction {
         patterns: vec![r"pin (?P<secret>\d+)".parse().unwrap(), "¤.".parse().unwrap()],
         keep_env: vec!["my_*".into(), "CACHE_KEY".into()],
-        secrets: vec!["open-sesame".into()],
+        secrets: KnownSecrets::from_iter(["open-sesame"]),
         fingerprint_key,
     }))
 }
@@ -199,13 +199,13 @@ fn removes_secrets_from_each_kind_of_event() {
 }
 
 #[test]
-fn a_bounded_number_of_known_secrets_is_removed_the_longest_first() {
+fn a_stream_remembers_a_bounded_number_of_secrets() {
     let named = ["short", "sesame-1", "sesame-123", "sesame-1", "sesame-12"].map(String::from);
     let numbered = (4..=MAX_KNOWN_SECRETS + 1).map(|number| format!("number-{number:02}"));
-    let secrets = named.into_iter().chain(numbered).collect();
-    let rules = Arc::new(Redaction { secrets, ..Redaction::default() });
+    let mut redactor = Redactor::new(&Arc::default());
+    named.into_iter().chain(numbered).for_each(|secret| redactor.remember_secret(&secret));
     assert_eq!(
-        rules.text("short sesame-123 sesame-12 sesame-1 number-64 number-65").unwrap(),
+        redactor.text("", "short sesame-123 sesame-12 sesame-1 number-64 number-65").unwrap(),
         "short # # # # number-65".replace('#', MASK)
     );
 }
