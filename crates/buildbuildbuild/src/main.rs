@@ -63,8 +63,7 @@ fn run() -> anyhow::Result<()> {
     let parsed = bbb_flags::parse_in(std::env::args_os(), &environment);
     match parsed.inspect_err(|_| record_usage_error(USAGE_EXIT_CODE.into()))? {
         CommandLine::Print(text) => print(&text),
-        CommandLine::Subcommand(subcommand) => run_subcommand(*subcommand, &Flags::default())?,
-        CommandLine::Node(flags) => {
+        CommandLine::Run(flags) => {
             let missing = &flags.sources.variables;
             if missing.keys().any(|name| std::env::var_os(name).is_none()) {
                 return Err(restart_with(missing));
@@ -81,7 +80,7 @@ fn run() -> anyhow::Result<()> {
 fn run_node(flags: &Flags) -> anyhow::Result<()> {
     let machine = machine()?;
     let settings = Settings::resolve(flags, &machine)?;
-    if flags.prints_config()? {
+    if flags.print_config {
         print(&bbb_flags::describe(flags, &settings, &machine));
         return Ok(());
     }
@@ -95,7 +94,7 @@ fn run_worker(flags: &Flags, server: ServerArgs) -> anyhow::Result<()> {
     let settings = Settings::resolve_for_worker(flags, &machine)?;
     let server =
         WorkerServer::new(server).map_err(|error| FlagError::Other(format!("{error:#}")))?;
-    if flags.prints_config()? {
+    if flags.print_config {
         print(&bbb_flags::describe(flags, &settings, &machine));
         return Ok(());
     }

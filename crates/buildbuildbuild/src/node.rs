@@ -248,6 +248,6 @@ fn print_summary(summary: &Summary) {
         let _ = io::Write::write_all(&mut out, format!("{line}\n").as_bytes());
     }
     for warning in &summary.warnings {
-        tracing::warn!("{warning}");
+        tracing::warn!(id = warning.id, "{}", warning.text);
     }
 }

@@ -25,7 +25,14 @@ pub(crate) struct Summary {
     /// Informational lines.
     pub(crate) lines: Vec<String>,
     /// Warnings about unsafe or unusable settings.
-    pub(crate) warnings: Vec<String>,
+    pub(crate) warnings: Vec<Warning>,
+}
+
+/// A line for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Warning {
+    pub(crate) id: &'static str,
+    pub(crate) text: String,
 }
 
 /// The addresses that a node actually bound.
@@ -59,8 +66,15 @@ pub(crate) fn summary(
     }
     lines.extend(web_ui_line(settings, bound.port));
     lines.extend(last_lines(settings));
-    let mut warnings = Vec::from_iter(open_executor_warning(settings, bound.port));
-    warnings.extend(cluster.and_then(|(cluster, _)| unreachable_port_warning(cluster, bound.port)));
+    let mut warnings = Vec::new();
+    if let Some(text) = open_executor_warning(settings, bound.port) {
+        warnings.push(Warning { id: "open_port", text });
+    }
+    if let Some((cluster, _)) = cluster
+        && let Some(text) = unreachable_port_warning(cluster, bound.port)
+    {
+        warnings.push(Warning { id: "unreachable_port", text });
+    }
     Summary { lines, warnings }
 }
 
@@ -75,8 +89,10 @@ pub(crate) fn of_external_worker(
     lines.push(format!("takes its actions from {server}, and listens nowhere"));
     lines.extend(last_lines(settings));
     // A node warns through its health finding instead.
-    let warning = (capabilities.namespace_refusal.as_ref())
-        .map(|it| format!("actions run without a sandbox: {}. {}", it.cause, it.remedy));
+    let warning = capabilities.namespace_refusal.as_ref().map(|refusal| Warning {
+        id: "no_sandbox",
+        text: format!("actions run without a sandbox: {}. {}", refusal.cause, refusal.remedy),
+    });
     Summary { lines, warnings: Vec::from_iter(warning) }
 }
 
@@ -189,9 +205,9 @@ fn bucket_line(bucket: &BucketFlags) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bbb_flags::{Flags, Machine};
+    use bbb_flags::{CommandLine, Environment, Machine};
 
-    fn summarize(flags: Flags, bound: &str) -> Summary {
+    fn summarize(flags: &str, bound: &str) -> Summary {
         let machine = Machine {
             host_name: "builder".to_owned(),
             name_suffix: "0f3a".to_owned(),
@@ -199,24 +215,18 @@ mod tests {
             cores: 4,
             ..Machine::default()
         };
-        let flags = Flags {
-            cache_dir: Some("/var/cache/b".to_owned()),
-            cache_size: Some("12.5GiB".to_owned()),
-            listen: flags.listen.or(Some("10.1.2.3".to_owned())),
-            ..flags
-        };
+        let line = format!("node --cache_dir=/var/cache/b --cache_size=12.5GiB {flags}");
+        let defaults = Environment::from([("BBB_LISTEN".to_owned(), "10.1.2.3".to_owned())]);
+        let parsed = bbb_flags::parse_in(line.split_whitespace().map(Into::into), &defaults);
+        let Ok(CommandLine::Run(flags)) = parsed else { panic!("{parsed:?}") };
         let gossip = flags.bucket.as_ref().map(|_| "10.1.2.3:7946".parse().unwrap());
         let bound = BoundAddresses { port: bound.parse().unwrap(), gossip };
         summary(&Settings::resolve(&flags, &machine).unwrap(), bound, None)
     }
 
-    fn slots(count: &str) -> Flags {
-        Flags { worker_slots: Some(count.to_owned()), ..Flags::default() }
-    }
-
     #[test]
     fn a_cache_says_how_it_can_run_actions() {
-        let Summary { lines, warnings } = summarize(Flags::default(), "10.1.2.3:1234");
+        let Summary { lines, warnings } = summarize("", "10.1.2.3:1234");
         assert!(lines[0].ends_with("node builder-0f3a: runs no actions"), "{lines:?}");
         assert_eq!(lines[1], "keeps up to 12.5 GiB in /var/cache/b, and 2 GiB in memory");
         assert!(lines[2].contains("--remote_cache=grpc://10.1.2.3:1234 //..."), "{lines:?}");
@@ -229,26 +239,26 @@ mod tests {
 
     #[test]
     fn an_open_executor_warns_unless_it_is_on_loopback() {
-        let closed = summarize(slots("4"), "10.1.2.3:80");
+        let closed = summarize("--worker_slots=4", "10.1.2.3:80");
         assert!(
             closed.lines[3].ends_with("--invitation --server=grpc://10.1.2.3:80"),
             "{closed:?}"
         );
         assert!(closed.warnings.is_empty());
-        let slots = |count| Flags { allow_anyone: Some("true".to_owned()), ..slots(count) };
-        let open = summarize(slots("4"), "10.1.2.3:1234");
+        let flags = "--worker_slots=4 --allow_anyone";
+        let open = summarize(flags, "10.1.2.3:1234");
         assert!(open.lines[0].ends_with("runs 4 actions at a time"), "{open:?}");
         assert!(open.lines[2].contains("--remote_executor=grpc://10.1.2.3:1234"), "{open:?}");
-        assert!(open.warnings[0].contains("10.1.2.3:1234 can run commands"), "{open:?}");
-        assert!(summarize(slots("4"), "127.0.0.1:1234").warnings.is_empty());
-        assert!(summarize(slots("4"), "[::1]:1234").warnings.is_empty());
-        assert_eq!(summarize(slots("4"), "0.0.0.0:1234").warnings.len(), 1);
+        assert!(open.warnings[0].text.contains("10.1.2.3:1234 can run commands"), "{open:?}");
+        assert!(summarize(flags, "127.0.0.1:1234").warnings.is_empty());
+        assert!(summarize(flags, "[::1]:1234").warnings.is_empty());
+        assert_eq!(summarize(flags, "0.0.0.0:1234").warnings.len(), 1);
     }
 
     #[test]
     fn a_required_header_is_named_but_not_shown() {
-        let header = vec!["X-Key=topsecret".to_owned()];
-        let summary = summarize(Flags { required_header: header, ..slots("1") }, "10.1.2.3:1234");
+        let summary =
+            summarize("--worker_slots=1 --required_header=X-Key=topsecret", "10.1.2.3:1234");
         assert!(summary.lines[2].contains("--remote_header=x-key=<the value of"), "{summary:?}");
         assert!(summary.warnings.is_empty());
         assert!(!format!("{summary:?}").contains("topsecret"));
@@ -256,36 +266,27 @@ mod tests {
 
     #[test]
     fn listening_everywhere_gives_an_address_that_clients_can_use() {
-        let flags = Flags { listen: Some("0.0.0.0".to_owned()), ..Flags::default() };
-        let summary = summarize(flags, "0.0.0.0:80");
+        let summary = summarize("--listen=0.0.0.0", "0.0.0.0:80");
         // The fake machine has no private address.
         assert!(summary.lines[2].contains("grpc://127.0.0.1:80"), "{summary:?}");
-        let v6 =
-            summarize(Flags { listen: Some("::1".to_owned()), ..Flags::default() }, "[::1]:80");
+        let v6 = summarize("--listen=::1", "[::1]:80");
         assert!(v6.lines[2].contains("grpc://[::1]:80"), "{v6:?}");
     }
 
     #[test]
     fn tls_sets_the_scheme_and_client_certificates_count_as_authentication() {
-        let tls = |client_ca: Option<&str>| Flags {
-            tls_cert: Some("c".to_owned()),
-            tls_key: Some("k".to_owned()),
-            tls_client_ca: client_ca.map(str::to_owned),
-            ..slots("1")
-        };
-        let open = summarize(tls(None), "10.1.2.3:1234");
+        let tls = "--worker_slots=1 --tls_cert=c --tls_key=k";
+        let open = summarize(tls, "10.1.2.3:1234");
         assert!(open.lines[2].contains("=grpcs://10.1.2.3:1234 //..."), "{open:?}");
         assert!(open.lines[3].ends_with("--server=grpcs://10.1.2.3:1234"), "{open:?}");
-        let guarded = summarize(tls(Some("a")), "10.1.2.3:1234");
+        let guarded = summarize(&format!("{tls} --tls_client_ca=a"), "10.1.2.3:1234");
         assert!(guarded.lines[2].contains("--tls_client_certificate=<signed by"), "{guarded:?}");
         assert!(guarded.warnings.is_empty() && !format!("{guarded:?}").contains("token"));
     }
 
     #[test]
     fn promises_half_of_expire_after() {
-        let [bucket, expire_after] = ["builds", "30d"].map(|value| Some(value.to_owned()));
-        let advertise_host = Some("192.0.2.1".to_owned());
-        let flags = Flags { bucket, expire_after, advertise_host, ..Flags::default() };
+        let flags = "--bucket=builds --expire_after=30d --advertise_host=192.0.2.1";
         let Summary { lines, .. } = summarize(flags, "10.1.2.3:1234");
         assert!(lines[2].contains("for at least 15d (half of --expire_after)"), "{lines:?}");
     }
@@ -294,18 +295,13 @@ mod tests {
 
     #[test]
     fn shows_cluster_name_addresses_and_key_state() {
-        let cluster = |key: Option<&str>| Flags {
-            bucket: Some("builds".to_owned()),
-            advertise_host: Some("192.0.2.1".to_owned()),
-            secret_key: key.map(str::to_owned),
-            ..Flags::default()
-        };
-        let plain = summarize(cluster(None), "10.1.2.3:1234");
+        let cluster = "--bucket=builds --advertise_host=192.0.2.1";
+        let plain = summarize(cluster, "10.1.2.3:1234");
         let line = "part of the cluster default_cluster, which is encrypted with the key in its bucket; other nodes \
                     reach it at 192.0.2.1:7946 (gossip, UDP) and 192.0.2.1:1234 (TCP)";
         assert_eq!(plain.lines[3], line);
         assert!(plain.lines[4].contains("--remote_executor=grpc://"), "{plain:?}");
-        let sealed = summarize(cluster(Some(KEY)), "10.1.2.3:1234");
+        let sealed = summarize(&format!("{cluster} --secret_key={KEY}"), "10.1.2.3:1234");
         assert!(sealed.lines[3].contains("which is encrypted with its key;"), "{sealed:?}");
         assert!(plain.warnings.is_empty() && sealed.warnings.is_empty(), "{sealed:?}");
         assert!(!format!("{sealed:?}").contains(KEY));

@@ -11,7 +11,8 @@ use std::{collections::BTreeSet, fs, io::Write as _, os::unix::fs::symlink, path
 
 use anyhow::Context as _;
 use bbb_flags::{
-    Flags, InitArgs, Machine, Origin, RawSetting, ServiceNeeds, Settings, Sources, variable_of,
+    Flags, InitArgs, Machine, Origin, RawSetting, ServiceNeeds, Settings, Sources, WebUiMode,
+    variable_of,
 };
 
 pub use self::service::device_options;
@@ -92,8 +93,7 @@ pub fn run(
         return certificates::renew(dir, certificates::parse_names(tls_names, true)?, *new_ca);
     }
     let tls = TlsChoice::of(tls_names, flags)?;
-    let opens_pages =
-        flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
+    let opens_pages = flags.pages == WebUiMode::Open;
     let writes_policy =
         !opens_pages && !ACCESS_FLAGS.iter().any(|name| flags.sources.find(name).is_some());
     let resolve_with = |has_private_ca| {
@@ -111,7 +111,7 @@ pub fn run(
     let clients = Clients { settings: &settings, private_ca };
     let tls_names = tls.names();
     let inherited = InheritedVariables::of(&flags, &settings, machine)?;
-    let needs = ServiceNeeds::of(&flags)?;
+    let needs = ServiceNeeds::of(&flags);
     let own = settings.client_address(settings.listen).ip().to_string();
     // Until `deploy` knows the machines, the certificate's names are all that is known of them.
     let hosts = Vec::from_iter(tls_names.iter().filter(|name| !name.starts_with('*')).cloned());
@@ -185,7 +185,7 @@ fn resolve(
     sources: Sources,
     machine: &Machine,
 ) -> anyhow::Result<(Flags, Settings)> {
-    let flags = bbb_flags::to_flags(sources, Vec::new())?;
+    let flags = Flags::of(sources)?;
     match Settings::resolve(&flags, machine) {
         Ok(settings) => Ok((flags, settings)),
         Err(refusal) if Settings::resolve(user_flags, machine).is_ok() => {

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use bbb_access::PolicyFile;
 
 use super::{
-    actions::ActionFlags,
     error::FlagError,
     raw::Flags,
-    values::{RequiredHeader, parse_boolean, parse_count, parse_header},
+    values::{RequiredHeader, WebUiMode},
 };
 
 const DEFAULT_RECHECK_EVERY: usize = 100;
@@ -37,53 +36,39 @@ pub struct AccessFlags {
 
 impl AccessFlags {
     pub(super) fn parse(flags: &Flags) -> Result<Self, FlagError> {
-        let headers = |flag, texts: &[String]| -> Result<Vec<_>, _> {
-            texts.iter().map(|text| parse_header(flag, text)).collect()
-        };
-        let ActionFlags { persistent_workers, reuse, .. } = ActionFlags::parse(flags)?;
         // Rechecks are on by default with a policy file, and with the shortcuts whose results
         // they verify.
         let rechecks = flags.policy.is_some()
-            || persistent_workers > 0
-            || reuse.is_some()
+            || flags.persistent_workers > 0
+            || flags.reuse.is_some()
             || !flags.sandbox_cache.is_empty();
-        let allow_anyone = parse_boolean("allow_anyone", flags.allow_anyone.as_deref(), false)?;
+        let default_recheck = if rechecks { DEFAULT_RECHECK_EVERY } else { 0 };
         let access = Self {
-            allows_anyone: allow_anyone || flags.tls_client_ca.is_some(),
-            writers: headers("required_header", &flags.required_header)?,
-            readers: headers("read_only_header", &flags.read_only_header)?,
-            anonymous_reads: parse_boolean(
-                "anonymous_reads",
-                flags.anonymous_reads.as_deref(),
-                false,
-            )?,
+            allows_anyone: flags.allow_anyone || flags.tls_client_ca.is_some(),
+            writers: flags.required_header.clone(),
+            readers: flags.read_only_header.clone(),
+            anonymous_reads: flags.anonymous_reads,
             certificate_writers: flags
                 .tls_writer
                 .iter()
                 .map(|name| name.trim().to_owned())
                 .collect(),
             policy: flags.policy.as_deref().map(|path| path.trim().into()),
-            recheck_every: parse_count(
-                "recheck_every",
-                flags.recheck_every.as_deref(),
-                if rechecks { DEFAULT_RECHECK_EVERY } else { 0 },
-                0..=1_000_000_000,
-            )?,
+            recheck_every: flags.recheck_every.unwrap_or(default_recheck),
         };
-        access.check(flags, allow_anyone)?;
+        access.check(flags)?;
         Ok(access)
     }
 
     /// Refuses flags that contradict each other.
-    fn check(&self, flags: &Flags, allow_anyone: bool) -> Result<(), FlagError> {
+    fn check(&self, flags: &Flags) -> Result<(), FlagError> {
         let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
-        if allow_anyone && (self.needs_credential() || flags.tls_client_ca.is_some()) {
+        if flags.allow_anyone && (self.needs_credential() || flags.tls_client_ca.is_some()) {
             return refuse(
                 "--allow_anyone asks for no credentials: leave it out, or --policy, --required_header and --tls_client_ca",
             );
         }
-        let opens_pages =
-            flags.pages.as_deref().is_some_and(|mode| mode.trim().eq_ignore_ascii_case("open"));
+        let opens_pages = flags.pages == WebUiMode::Open;
         if self.policy.is_some()
             && (self.anonymous_reads || opens_pages || !self.certificate_writers.is_empty())
         {

@@ -10,23 +10,8 @@ use std::{
 use bbb_distrust::ExecRootChoice;
 use bbb_grpc::execution::ReuseMode;
 use bbb_platform::counted::{self, Inventory};
-use bbb_sandbox::{DEFAULT_MOUNT_POINT, UNIQUE_MOUNT_POINT};
 
-use super::{
-    error::FlagError,
-    raw::Flags,
-    values::{parse_boolean, parse_choice, parse_count},
-};
-
-const MAX_PERSISTENT_WORKERS: usize = 4_096;
-
-const REUSE_MODES: [(&str, Option<ReuseMode>); 3] =
-    [("off", None), ("compare", Some(ReuseMode::Compare)), ("on", Some(ReuseMode::On))];
-
-const EXEC_ROOTS: [(&str, Option<ExecRootChoice>); 2] = [
-    (UNIQUE_MOUNT_POINT, Some(ExecRootChoice::Unique)),
-    (DEFAULT_MOUNT_POINT, Some(ExecRootChoice::Build)),
-];
+use super::{error::FlagError, raw::Flags};
 
 /// Names in `/dev` that the sandbox provides itself.
 const STANDARD_DEVICES: [&str; 13] = [
@@ -80,26 +65,15 @@ impl ActionFlags {
             flags.sandbox_device.iter().map(parse).collect::<Result<_, _>>()?;
         devices.sort();
         devices.dedup();
-        let nested = flags.sandbox_nested_namespaces.as_deref();
-        let workers = flags.persistent_workers.as_deref();
         Ok(Self {
             resource_devices: resource_devices(&flags.platform, &devices)?,
             devices,
-            exec_root: parse_choice("exec_root", flags.exec_root.as_deref(), &EXEC_ROOTS, None)?,
-            nested_namespaces: parse_boolean("sandbox_nested_namespaces", nested, false)?,
-            containers: parse_boolean(
-                "sandbox_containers",
-                flags.sandbox_containers.as_deref(),
-                false,
-            )?,
-            persistent_workers: parse_count(
-                "persistent_workers",
-                workers,
-                0,
-                0..=MAX_PERSISTENT_WORKERS,
-            )?,
-            reuse: parse_choice("reuse", flags.reuse.as_deref(), &REUSE_MODES, None)?,
-            lazy_inputs: parse_boolean("lazy_inputs", flags.lazy_inputs.as_deref(), false)?,
+            exec_root: flags.exec_root,
+            nested_namespaces: flags.sandbox_nested_namespaces,
+            containers: flags.sandbox_containers,
+            persistent_workers: flags.persistent_workers,
+            reuse: flags.reuse,
+            lazy_inputs: flags.lazy_inputs,
         })
     }
 }

@@ -2,19 +2,22 @@
 //!
 //! Flags may be written in Go's style, so the arguments are first rewritten for clap: one dash
 //! becomes two and a value joins its flag (`-port 80` becomes `--port=80`), whatever the value
-//! starts with. This module reports unknown arguments itself; clap only fills the struct and writes
+//! starts with. This module reports unknown arguments itself; clap parses the values and writes
 //! `--help`.
 
-use std::ffi::OsString;
+use std::{error::Error as _, ffi::OsString};
 
-use clap::{Command, CommandFactory, FromArgMatches as _, error::ErrorKind};
+use clap::{
+    Command, CommandFactory, FromArgMatches as _,
+    error::{ContextKind, ErrorKind},
+};
 
 use super::{
     error::FlagError,
     raw::Flags,
     sources::{Environment, Origin, RawSetting, Sources, server_flags},
     spec::{self, FlagSpec},
-    subcommand::Subcommand,
+    values::Refusal,
 };
 
 /// The subcommands that take the flags of a node besides their own.
@@ -24,10 +27,8 @@ const SHORT_HELP_COLUMNS: usize = 100;
 /// What the command line asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CommandLine {
-    /// Run a node, or the subcommand in [`Flags::subcommand`] with the flags of a node.
-    Node(Box<Flags>),
-    /// Run a subcommand that takes no flags of a node.
-    Subcommand(Box<Subcommand>),
+    /// Run a node, or the subcommand in [`Flags::subcommand`].
+    Run(Box<Flags>),
     /// Print this text: help or version.
     Print(String),
 }
@@ -67,44 +68,61 @@ pub fn parse_in(
         let variables = environment.clone().into_iter().chain(sources.variables.clone()).collect();
         rest.extend(bbb_client::flags_from_variables(&server_flags(), &rest, &variables));
     }
-    match to_flags(sources, rest) {
-        Ok(Flags { subcommand: Some(subcommand), .. }) if !is_for_node => {
-            Ok(CommandLine::Subcommand(Box::new(subcommand)))
-        }
-        Ok(flags) => Ok(CommandLine::Node(Box::new(flags))),
+    // `doctor` reports an invalid value as one of its findings, after it has checked `--config`.
+    let is_doctor = rest.first().is_some_and(|name| name == "doctor");
+    let values = sources.flag_values.iter().filter(|value| !is_doctor || value.name == "config");
+    match parse_with_clap(values, rest) {
+        Ok(flags) => Ok(CommandLine::Run(Box::new(Flags { sources, ..flags }))),
         Err(error) => match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
                 Ok(CommandLine::Print(error.render().to_string()))
             }
-            _ => Err(FlagError::Other(first_line(&error.render().to_string()))),
+            _ => Err(sources.with_origin(flag_error(&error))),
         },
     }
 }
 
 impl Flags {
-    /// Adds the flags that only `variables` set.
+    /// The flags of a node that have these values.
+    pub fn of(sources: Sources) -> Result<Self, FlagError> {
+        match parse_with_clap(sources.flag_values.iter(), Vec::new()) {
+            Ok(flags) => Ok(Self { sources, ..flags }),
+            Err(error) => Err(sources.with_origin(flag_error(&error))),
+        }
+    }
+
+    /// Parses all values again, with those that only `variables` set.
     pub fn or_variables(&self, variables: &Environment) -> Result<Self, FlagError> {
         let mut sources = self.sources.clone();
         sources.add_environment(variables, &spec::flags_of(&Self::command()))?;
-        let flags = to_flags(sources, Vec::new())
-            .map_err(|error| FlagError::Other(first_line(&error.render().to_string())))?;
-        Ok(Self { subcommand: self.subcommand.clone(), ..flags })
+        Ok(Self { subcommand: self.subcommand.clone(), ..Self::of(sources)? })
     }
 }
 
-/// Fills the struct from `sources`, followed by further words.
-pub fn to_flags(sources: Sources, rest: Vec<String>) -> Result<Flags, clap::Error> {
-    let flag_words = sources
-        .flag_values
-        .iter()
-        .map(|RawSetting { name, value, .. }| format!("--{name}={value}"));
+/// Parses the `values` of a node's flags, followed by further words.
+fn parse_with_clap<'a>(
+    values: impl Iterator<Item = &'a RawSetting>,
+    rest: Vec<String>,
+) -> Result<Flags, clap::Error> {
+    let flag_words = values.map(|RawSetting { name, value, .. }| format!("--{name}={value}"));
     let mut command = Flags::command();
     if rest.iter().any(|word| word == "-h") {
         command = command.next_line_help(false).term_width(SHORT_HELP_COLUMNS);
     }
     let words = std::iter::once("buildbuildbuild".to_owned()).chain(flag_words).chain(rest);
-    let flags = Flags::from_arg_matches(&command.try_get_matches_from(words)?)?;
-    Ok(Flags { sources, ..flags })
+    Flags::from_arg_matches(&command.try_get_matches_from(words)?)
+}
+
+fn flag_error(error: &clap::Error) -> FlagError {
+    let Some(refusal) = error.source().and_then(|source| source.downcast_ref::<Refusal>()) else {
+        return FlagError::Other(first_line(&error.render().to_string()));
+    };
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    // Clap names the flag as the help does: `--port <PORT>` or `--compress[=<BOOL>]`.
+    let usage = context(ContextKind::InvalidArg);
+    let flag = usage.trim_start_matches('-').split([' ', '[']).next().unwrap_or_default();
+    let value = refusal.shown.clone().unwrap_or_else(|| context(ContextKind::InvalidValue));
+    FlagError::value(flag, &value, &refusal.advice)
 }
 
 /// All subcommands and flags, with those of a node also below the subcommands that take them.

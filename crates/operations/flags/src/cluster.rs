@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use bbb_membership::{HostPort, JoinList, SecretKey, UdpTarget};
+use bbb_membership::{HostPort, SecretKey, UdpTarget};
 
 use super::{
     error::FlagError,
@@ -16,7 +16,6 @@ use super::{
     machine::Machine,
     raw::Flags,
     units,
-    values::{parse_name, parse_port},
 };
 
 /// A node's cluster settings.
@@ -53,8 +52,6 @@ impl ClusterFlags {
     }
 }
 
-const DEFAULT_NAME: &str = "default_cluster";
-const DEFAULT_BIND_PORT: &str = "7946";
 /// The default of `--autojoin_udp`: a go-sockaddr template for the private network's broadcast
 /// address. It selects IPv4, because `attr "broadcast"` fails on an IPv6 address.
 const DEFAULT_UDP: &str =
@@ -72,13 +69,6 @@ pub(super) fn resolve(
     listen: Option<IpAddr>,
     notes: &mut Vec<String>,
 ) -> Result<Option<ClusterFlags>, FlagError> {
-    let name = parse_name("cluster_name", flags.cluster_name.as_deref().unwrap_or(DEFAULT_NAME))?;
-    let bind_port = flags.bind_port.as_deref().unwrap_or(DEFAULT_BIND_PORT);
-    let bind_port = parse_port("bind_port", bind_port, 0)?;
-    let advertise_port = flags.advertise_port.as_deref();
-    let advertise_port = advertise_port.map(|port| parse_port("advertise_port", port, 1));
-    let advertise_port = advertise_port.transpose()?;
-    let join = join_list(flags.join.as_deref())?;
     let secret_keys = secret_keys(flags)?;
     // A node that listens on loopback also gossips on loopback by default.
     let loopback = listen.filter(IpAddr::is_loopback);
@@ -97,13 +87,13 @@ pub(super) fn resolve(
         ));
     }
     Ok(Some(ClusterFlags {
-        name,
-        bind: SocketAddr::new(bind, bind_port),
+        name: flags.cluster_name.clone(),
+        bind: SocketAddr::new(bind, flags.bind_port),
         advertise_host: advertise,
-        advertise_port,
+        advertise_port: flags.advertise_port,
         autojoin_udp: udp.unwrap_or_default(),
         autojoin_s3: flags.autojoin_s3.clone(),
-        join,
+        join: flags.join.clone().unwrap_or_default(),
         secret_keys,
     }))
 }
@@ -179,14 +169,6 @@ fn udp_targets(
     Ok(Some(targets))
 }
 
-fn join_list(list: Option<&str>) -> Result<Vec<HostPort>, FlagError> {
-    let Some(list) = list else { return Ok(Vec::new()) };
-    let hosts = list.split(',').map(|host| host.trim().parse::<HostPort>());
-    let hosts = hosts.collect::<Result<Vec<_>, _>>();
-    let hosts = hosts.and_then(|hosts| JoinList::check(&hosts).map(|()| hosts));
-    hosts.map_err(|error| FlagError::value("join", list, error.to_string()))
-}
-
 /// Parses the keys. Keys after the first are only accepted, which allows rotation. Errors never
 /// contain a key.
 fn secret_keys(flags: &Flags) -> Result<Vec<SecretKey>, FlagError> {
@@ -228,11 +210,5 @@ fn without_address(flags: &Flags, notes: &mut Vec<String>) -> Result<(), FlagErr
 
 /// The first given flag that only makes sense in a cluster.
 fn first_cluster_flag(flags: &Flags) -> Option<&'static str> {
-    let cluster_flags = [
-        ("join", flags.join.is_some()),
-        ("autojoin_s3", flags.autojoin_s3.is_some()),
-        ("secret_key", flags.secret_key.is_some()),
-        ("secret_key_file", flags.secret_key_file.is_some()),
-    ];
-    cluster_flags.into_iter().find(|(_, is_set)| *is_set).map(|(flag, _)| flag)
+    flags.sources.first_of(&["join", "autojoin_s3", "secret_key", "secret_key_file"])
 }

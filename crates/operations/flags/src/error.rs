@@ -42,7 +42,7 @@ pub enum FlagError {
     #[error("--{flag}={}: {advice}", one_line(value))]
     Value {
         /// The name of the flag, without dashes.
-        flag: &'static str,
+        flag: String,
         /// The value as it was written, or `...` for a secret.
         value: String,
         /// Advice on valid values.
@@ -58,8 +58,8 @@ pub enum FlagError {
 
 impl FlagError {
     /// An invalid value, with advice in `advice`.
-    pub fn value(flag: &'static str, value: &str, advice: impl Into<String>) -> Self {
-        Self::Value { flag, value: value.to_owned(), advice: advice.into() }
+    pub fn value(flag: &str, value: &str, advice: impl Into<String>) -> Self {
+        Self::Value { flag: flag.to_owned(), value: value.to_owned(), advice: advice.into() }
     }
 }
 

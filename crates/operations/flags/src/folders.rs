@@ -130,7 +130,10 @@ mod tests {
     use super::*;
 
     fn parse(texts: &[String], cache_dir: &Path) -> Result<Vec<PathBuf>, FlagError> {
-        let flags = Flags { sandbox_folder: texts.to_vec(), ..Flags::default() };
+        let flags = Flags {
+            sandbox_folder: texts.to_vec(),
+            ..Flags::of(crate::Sources::default()).unwrap()
+        };
         Ok(FolderFlags::parse(&flags, cache_dir)?.shown)
     }
 

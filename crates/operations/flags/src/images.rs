@@ -1,12 +1,12 @@
 //! Validates the flags for container images: the default image, the allowlist, registry credentials
 //! and mirrors.
 
-use std::{fmt::Display, path::PathBuf, str::FromStr};
+use std::path::PathBuf;
 
 use bbb_platform::names::IMAGE_SCHEME;
 use bbb_registry::{AllowedImages, DockerConfig, Mirror, Reference, Version};
 
-use super::{error::FlagError, raw::Flags, values::parse_boolean};
+use super::{error::FlagError, raw::Flags, values::parsed};
 
 /// Which images actions run in, and where those come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,13 +31,12 @@ impl ImageFlags {
         let with_scheme = |text: String| {
             if text.contains("://") { text } else { format!("{IMAGE_SCHEME}{text}") }
         };
-        let require_digests = flags.require_image_digests.as_deref();
         let this = Self {
             default: given(&flags.default_image).map(with_scheme),
-            allowed: parse_each("allowed_images", &flags.allowed_images)?,
-            require_digests: parse_boolean("require_image_digests", require_digests, false)?,
+            allowed: flags.allowed_images.clone(),
+            require_digests: flags.require_image_digests,
             config: given(&flags.registry_config).map(PathBuf::from),
-            mirrors: parse_each("registry_mirror", &flags.registry_mirror)?,
+            mirrors: flags.registry_mirror.clone(),
         };
         this.check_default()?;
         this.registry_settings()?;
@@ -68,7 +67,9 @@ impl ImageFlags {
     /// Refuses a default image that would fail every action.
     fn check_default(&self) -> Result<(), FlagError> {
         let Some(text) = &self.default else { return Ok(()) };
-        let reference: Reference = parse_one("default_image", text)?;
+        let reference: Reference = parsed(text).map_err(|refusal| {
+            FlagError::value("default_image", bbb_platform::redacted("", text), refusal.advice)
+        })?;
         let refuse = |advice| Err(FlagError::value("default_image", text, advice));
         if !self.allowed.is_empty()
             && !self.allowed.iter().any(|images| images.contains(&reference))
@@ -80,16 +81,4 @@ impl ImageFlags {
         }
         Ok(())
     }
-}
-
-fn parse_each<T: FromStr<Err: Display>>(
-    flag: &'static str,
-    texts: &[String],
-) -> Result<Vec<T>, FlagError> {
-    texts.iter().map(|text| parse_one(flag, text)).collect()
-}
-
-fn parse_one<T: FromStr<Err: Display>>(flag: &'static str, text: &str) -> Result<T, FlagError> {
-    let shown = bbb_platform::redacted("", text);
-    text.parse().map_err(|error: T::Err| FlagError::value(flag, shown, error.to_string()))
 }

@@ -11,7 +11,7 @@ use std::{
 
 use bbb_digest::{Digest, Function};
 
-use super::{machine::Machine, values::parse_name};
+use super::{machine::Machine, values};
 
 /// Its two lines are the name, and a hash of the host name, machine id and folder for which it was
 /// chosen.
@@ -37,7 +37,7 @@ impl DefaultName {
         let path = cache_dir.join(FILE);
         let text = fs::read_to_string(&path).unwrap_or_default();
         let remembered = text.strip_suffix(&format!("\n{location_hash}\n"));
-        let remembered = remembered.and_then(|name| parse_name("node_name", name).ok());
+        let remembered = remembered.and_then(|name| values::name(name).ok());
         let is_remembered = remembered.is_some();
         Self {
             name: remembered.unwrap_or_else(|| machine.node_name()),

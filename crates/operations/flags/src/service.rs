@@ -6,12 +6,7 @@ use std::{path::PathBuf, time::Duration};
 use bbb_bucket::BucketLocation;
 use bbb_platform::counted::Inventory;
 
-use super::{
-    error::FlagError,
-    raw::Flags,
-    settings::durations,
-    values::{parse_boolean, parse_port},
-};
+use super::raw::Flags;
 
 /// The folders, devices, privileges and time that the service needs.
 #[derive(Clone, Debug)]
@@ -31,30 +26,26 @@ pub struct ServiceNeeds {
 }
 
 impl ServiceNeeds {
-    /// Fails if one of the flags that it reads is invalid.
-    pub fn of(flags: &Flags) -> Result<Self, FlagError> {
-        Self::parse(flags).map_err(|refusal| flags.sources.with_origin(refusal))
+    /// What a node with these flags needs.
+    pub fn of(flags: &Flags) -> Self {
+        let properties = flags.platform.iter().filter_map(|property| property.split_once('='));
+        let resources = Inventory::of(properties);
+        let named = flags.sandbox_device.iter().map(|device| device.trim());
+        Self {
+            cache_dir: flags.cache_dir.as_ref().map(PathBuf::from),
+            bucket_folder: match &flags.bucket {
+                Some(BucketLocation::Folder(folder)) => Some(folder.clone()),
+                _ => None,
+            },
+            devices: named.chain(resources.listed_devices()).map(PathBuf::from).collect(),
+            drain_timeout: flags.drain_timeout,
+            needs_root: flags.sandbox_containers,
+            port: flags.port,
+        }
     }
 
     /// The folders outside its state directory that the service writes to.
     pub fn folders(&self) -> impl Iterator<Item = &PathBuf> {
         self.bucket_folder.iter().chain(&self.cache_dir)
-    }
-
-    fn parse(flags: &Flags) -> Result<Self, FlagError> {
-        let resources = Inventory::of(flags.platform.iter().filter_map(|it| it.split_once('=')));
-        let named = flags.sandbox_device.iter().map(|it| it.trim());
-        let containers = flags.sandbox_containers.as_deref();
-        Ok(Self {
-            cache_dir: flags.cache_dir.as_ref().map(PathBuf::from),
-            bucket_folder: match flags.bucket.as_deref().map(str::parse) {
-                Some(Ok(BucketLocation::Folder(folder))) => Some(folder),
-                _ => None,
-            },
-            devices: named.chain(resources.listed_devices()).map(PathBuf::from).collect(),
-            drain_timeout: durations::drain_timeout(flags)?,
-            needs_root: parse_boolean("sandbox_containers", containers, false)?,
-            port: parse_port("port", flags.port.as_deref().unwrap_or("1234"), 0)?,
-        })
     }
 }

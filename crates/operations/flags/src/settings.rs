@@ -1,8 +1,8 @@
 //! [`Settings`]: the validated configuration from which `node.rs`, `doctor` and `init` work.
 //!
-//! [`Settings::resolve`] parses every flag and refuses flags that contradict each other.
+//! [`Settings::resolve`] applies the machine's defaults, and refuses flags that contradict each
+//! other.
 
-pub(super) mod durations;
 mod hidden;
 mod network;
 
@@ -10,11 +10,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use bbb_assets::HostPattern;
+use bbb_build_events::SecretPattern;
 use bbb_distrust::cutoff_time;
 use bbb_platform::names::{INPUT_ROOT, POOL};
 use bbb_port::TlsFiles;
 use bbb_sandbox::Mode;
+use bbb_telemetry::TraceSettings;
 use bbb_worker::KeepExecRoots;
+use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 
 use super::access::AccessFlags;
 use super::actions::ActionFlags;
@@ -22,24 +26,18 @@ use super::bucket::{self, BucketFlags};
 use super::cache_size;
 use super::cluster::{self, ClusterFlags};
 use super::error::FlagError;
-use super::events::EventFlags;
-use super::fetch::FetchFlags;
 use super::folders::FolderFlags;
 use super::hosts::{PRIVATE_IP, host_of};
 use super::images::ImageFlags;
 use super::machine::Machine;
 use super::node_name::DefaultName;
 use super::oversize;
-use super::placement::PlacementFlags;
 use super::raw::Flags;
 use super::tls;
-use super::traces;
 use super::values::{
-    parse_boolean, parse_choice, parse_count, parse_log_filter, parse_name, parse_port, parse_size,
-    platform,
+    LogFormat, MAX_WORKER_SLOTS, SandboxNetwork, Slots, WebhookUrl, parse_size, platform,
 };
 use super::web_ui::WebUiFlags;
-use super::webhook::{self, WebhookUrl};
 
 /// A node's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,7 +124,7 @@ pub struct Settings {
     /// How logs are written.
     pub log_format: LogFormat,
     /// The OpenTelemetry collector for traces.
-    pub traces: Option<bbb_telemetry::TraceSettings>,
+    pub traces: Option<TraceSettings>,
     /// Where findings are posted.
     pub webhook: Option<WebhookUrl>,
     /// Processors that this process may use.
@@ -138,17 +136,43 @@ pub struct Settings {
     notes: Vec<String>,
 }
 
-/// How log lines are written (`--log_format`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
-    /// Human-readable lines.
-    Text,
-    /// One JSON object a line.
-    Json,
+/// What other nodes and the scheduler should know about this machine.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementFlags {
+    /// The availability zone; empty for none.
+    pub zone: String,
+    /// Whether the machine may be taken away at any time.
+    pub is_preemptible: bool,
+    /// The only pools whose actions its worker takes; empty for no restriction.
+    pub pools: Vec<String>,
 }
 
-const MAX_WORKER_SLOTS: usize = 4_096;
-const MAX_CONCURRENCY: usize = 1_000;
+/// The origins that assets may be fetched from.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FetchFlags {
+    /// Origins allowed even if they are non-public or part of the cluster.
+    pub allow: Vec<HostPattern>,
+    /// The other allowed origins. If empty, every public host is allowed.
+    pub only: Vec<HostPattern>,
+}
+
+/// The settings for build events.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventFlags {
+    /// How long the events of a build are kept.
+    pub keep: Duration,
+    /// Further secrets to remove.
+    pub redact: Vec<SecretPattern>,
+    /// Further environment variables whose values are kept.
+    pub keep_env: Vec<String>,
+}
+
+/// The default of `--bes_keep`.
+pub const DEFAULT_BES_KEEP: Duration = Duration::from_hours(30 * 24);
+/// The default of `--insight_keep`.
+pub const DEFAULT_INSIGHT_KEEP: Duration = Duration::from_hours(400 * 24);
+const DEFAULT_ACTION_TIMEOUT: Duration = Duration::from_hours(1);
+const DEFAULT_MAX_ACTION_TIMEOUT: Duration = Duration::from_hours(24);
 const MIN_CACHE_SIZE: u64 = 1 << 20;
 const MIN_MEMORY: u64 = 16 << 20;
 
@@ -162,21 +186,18 @@ impl Settings {
         settings.map_err(|refusal| flags.sources.with_origin(refusal))
     }
 
-    /// Parses each flag. The first invalid one is the error.
+    /// The first invalid value is the error.
     fn parse(flags: &Flags, machine: &Machine) -> Result<Self, FlagError> {
         let mut notes = flags.sources.notes.clone();
         let host = listen_host(flags.listen.as_deref(), machine, &mut notes)?;
         let explicit_host = flags.listen.as_ref().map(|_| host);
-        let port = parse_port("port", flags.port.as_deref().unwrap_or("1234"), 0)?;
-        let sandbox = sandbox(flags)?;
-        let sandbox_network = sandbox_network(flags)?;
         let cache_dir = cache_dir(flags, machine)?;
         let folders = FolderFlags::parse(flags, &cache_dir)?;
-        let (node_name, default_name) = node_name(flags, &cache_dir, machine)?;
+        let (node_name, default_name) = node_name(flags, &cache_dir, machine);
         let access = AccessFlags::parse(flags)?;
         let has_loopback = host.is_loopback() || host.is_unspecified();
         Ok(Self {
-            listen: SocketAddr::new(host, port),
+            listen: SocketAddr::new(host, flags.port),
             adds_loopback: !has_loopback && (explicit_host.is_none() || access.is_default()),
             client_host: if host.is_unspecified() { machine.client_host() } else { host },
             access,
@@ -185,40 +206,52 @@ impl Settings {
             cache_size_bytes: cache_size(flags, &cache_dir)?,
             cache_dir,
             memory_bytes: memory(flags, machine)?,
-            worker_slots: worker_slots(flags, machine)?,
-            has_auto_slots: has_auto_slots(flags),
-            placement: PlacementFlags::parse(flags)?,
-            download_concurrency: download_concurrency(flags)?,
+            worker_slots: match flags.worker_slots {
+                None => 0,
+                Some(Slots::Auto) => machine.cores.min(MAX_WORKER_SLOTS),
+                Some(Slots::Fixed(count)) => count,
+            },
+            has_auto_slots: flags.worker_slots == Some(Slots::Auto),
+            placement: PlacementFlags {
+                zone: flags.zone.clone().unwrap_or_default(),
+                is_preemptible: flags.preemptible,
+                pools: flags.pool.clone(),
+            },
+            download_concurrency: flags.download_concurrency,
             platform: platform(&flags.platform)?,
-            sandbox,
-            sandbox_network,
-            is_bridged: is_bridged(flags),
+            sandbox: flags.sandbox,
+            sandbox_network: flags.sandbox_network.is_some_and(|kind| kind != SandboxNetwork::Off),
+            is_bridged: flags.sandbox_network == Some(SandboxNetwork::Bridge),
             folders,
             actions: ActionFlags::parse(flags)?,
             images: ImageFlags::parse(flags)?,
-            hard_link_inputs: hard_link_inputs(flags)?,
-            max_action_timeout: durations::max_action_timeout(flags)?,
-            action_timeout: durations::action_timeout(flags)?,
-            worker_wait: durations::worker_wait(flags)?,
-            slot_wait: durations::slot_wait(flags)?,
-            drain_timeout: durations::drain_timeout(flags)?,
-            insight_keep: durations::insight_keep(flags)?,
-            sync_writes: parse_boolean("sync_writes", flags.sync_writes.as_deref(), false)?,
-            client_results: parse_boolean("client_results", flags.client_results.as_deref(), true)?,
+            hard_link_inputs: flags.hard_link_inputs,
+            max_action_timeout: max_action_timeout(flags)?,
+            action_timeout: flags.action_timeout.unwrap_or(DEFAULT_ACTION_TIMEOUT),
+            worker_wait: flags.worker_wait.unwrap_or_default(),
+            slot_wait: flags.slot_wait,
+            drain_timeout: flags.drain_timeout,
+            insight_keep: flags.insight_keep.unwrap_or(DEFAULT_INSIGHT_KEEP),
+            sync_writes: flags.sync_writes,
+            client_results: flags.client_results,
             distrust_results_before: distrust_results_before(flags)?,
-            fetch: FetchFlags::parse(flags)?,
-            events: EventFlags::parse(flags)?,
+            fetch: FetchFlags { allow: flags.fetch_allow.clone(), only: flags.fetch_only.clone() },
+            events: EventFlags {
+                keep: flags.bes_keep.unwrap_or(DEFAULT_BES_KEEP),
+                redact: flags.redact.clone(),
+                keep_env: flags.keep_env.concat(),
+            },
             bucket: bucket::resolve(flags, machine)?,
             cluster: cluster::resolve(flags, machine, explicit_host, &mut notes)?,
             tls: tls::resolve(flags)?,
             secret_files: hidden::secret_files(flags),
             hidden_files: hidden::named_by(flags),
             web_ui: WebUiFlags::parse(flags, host)?,
-            keep_exec_root: keep_exec_root(flags)?,
-            log_filter: parse_log_filter(flags.loglevel.as_deref().unwrap_or("info"))?,
-            log_format: log_format(flags)?,
-            traces: traces::resolve(flags)?,
-            webhook: webhook::resolve(flags)?,
+            keep_exec_root: flags.no_cleanup_execroot.unwrap_or(KeepExecRoots::None),
+            log_filter: flags.loglevel.clone(),
+            log_format: flags.log_format,
+            traces: traces(flags)?,
+            webhook: flags.webhook.clone(),
             cores: machine.cores,
             machine_memory_bytes: machine.memory_bytes,
             notes,
@@ -312,12 +345,6 @@ impl Settings {
     }
 }
 
-const SANDBOXES: [(&str, Mode); 3] =
-    [("auto", Mode::Auto), ("namespaces", Mode::Namespaces), ("none", Mode::None)];
-const KEEP_CHOICES: [(&str, KeepExecRoots); 2] =
-    [("fail", KeepExecRoots::Failed), ("all", KeepExecRoots::All)];
-const FORMATS: [(&str, LogFormat); 2] = [("text", LogFormat::Text), ("json", LogFormat::Json)];
-
 fn listen_host(
     template: Option<&str>,
     machine: &Machine,
@@ -336,10 +363,7 @@ fn listen_host(
 /// Rejects contradictory sandbox flags.
 fn check_contradictions(flags: &Flags, settings: &Settings) -> Result<(), FlagError> {
     let refuse = |what: &str| Err(FlagError::Contradiction(what.to_owned()));
-    if settings.sandbox == Mode::None
-        && flags.sandbox_network.is_some()
-        && !settings.sandbox_network
-    {
+    if settings.sandbox == Mode::None && flags.sandbox_network == Some(SandboxNetwork::Off) {
         return refuse(
             "--sandbox=none cannot block network access: use --sandbox=namespaces or leave out \
              --sandbox_network=false",
@@ -398,16 +422,12 @@ fn cache_size(flags: &Flags, cache_dir: &Path) -> Result<u64, FlagError> {
     parse_size("cache_size", text, half.saturating_mul(2), MIN_CACHE_SIZE)
 }
 
-fn node_name(
-    flags: &Flags,
-    cache_dir: &Path,
-    machine: &Machine,
-) -> Result<(String, Option<DefaultName>), FlagError> {
+fn node_name(flags: &Flags, cache_dir: &Path, machine: &Machine) -> (String, Option<DefaultName>) {
     if let Some(name) = &flags.node_name {
-        return Ok((parse_name("node_name", name)?, None));
+        return (name.clone(), None);
     }
     let default = DefaultName::of(cache_dir, machine);
-    Ok((default.name.clone(), Some(default)))
+    (default.name.clone(), Some(default))
 }
 
 fn memory(flags: &Flags, machine: &Machine) -> Result<u64, FlagError> {
@@ -417,22 +437,6 @@ fn memory(flags: &Flags, machine: &Machine) -> Result<u64, FlagError> {
     }
 }
 
-fn has_auto_slots(flags: &Flags) -> bool {
-    flags.worker_slots.as_deref().is_some_and(|text| text.trim().eq_ignore_ascii_case("auto"))
-}
-
-fn worker_slots(flags: &Flags, machine: &Machine) -> Result<usize, FlagError> {
-    if has_auto_slots(flags) {
-        return Ok(machine.cores.min(MAX_WORKER_SLOTS));
-    }
-    parse_count("worker_slots", flags.worker_slots.as_deref(), 0, 0..=MAX_WORKER_SLOTS)
-}
-
-fn download_concurrency(flags: &Flags) -> Result<usize, FlagError> {
-    let text = flags.download_concurrency.as_deref();
-    parse_count("download_concurrency", text, 10, 1..=MAX_CONCURRENCY)
-}
-
 fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, FlagError> {
     let text = flags.distrust_results_before.as_deref().filter(|text| !text.is_empty());
     let Some(text) = text else { return Ok(None) };
@@ -440,29 +444,33 @@ fn distrust_results_before(flags: &Flags) -> Result<Option<SystemTime>, FlagErro
     time.map(Some).map_err(|advice| FlagError::value("distrust_results_before", text, advice))
 }
 
-fn sandbox(flags: &Flags) -> Result<Mode, FlagError> {
-    parse_choice("sandbox", flags.sandbox.as_deref(), &SANDBOXES, Mode::Auto)
+/// Without `--max_action_timeout`, the maximum is an explicit `--action_timeout`, or else a day.
+fn max_action_timeout(flags: &Flags) -> Result<Duration, FlagError> {
+    let max = flags.max_action_timeout.or(flags.action_timeout);
+    if flags.action_timeout > max {
+        let what = "--action_timeout is longer than --max_action_timeout: change one of them";
+        return Err(FlagError::Contradiction(what.to_owned()));
+    }
+    Ok(max.unwrap_or(DEFAULT_MAX_ACTION_TIMEOUT))
 }
 
-fn sandbox_network(flags: &Flags) -> Result<bool, FlagError> {
-    let Some(text) = flags.sandbox_network.as_deref() else { return Ok(false) };
-    let is_on = super::units::parse_bool(text).or(is_bridged(flags).then_some(true));
-    is_on.ok_or_else(|| FlagError::value("sandbox_network", text, "use bridge, true or false"))
-}
-
-fn is_bridged(flags: &Flags) -> bool {
-    flags.sandbox_network.as_deref().is_some_and(|text| text.trim().eq_ignore_ascii_case("bridge"))
-}
-
-fn hard_link_inputs(flags: &Flags) -> Result<bool, FlagError> {
-    parse_boolean("hard_link_inputs", flags.hard_link_inputs.as_deref(), false)
-}
-
-fn keep_exec_root(flags: &Flags) -> Result<KeepExecRoots, FlagError> {
-    let text = flags.no_cleanup_execroot.as_deref();
-    parse_choice("no_cleanup_execroot", text, &KEEP_CHOICES, KeepExecRoots::None)
-}
-
-fn log_format(flags: &Flags) -> Result<LogFormat, FlagError> {
-    parse_choice("log_format", flags.log_format.as_deref(), &FORMATS, LogFormat::Text)
+fn traces(flags: &Flags) -> Result<Option<TraceSettings>, FlagError> {
+    let Some(url) = flags.otlp_endpoint.clone() else {
+        if flags.otlp_header.is_empty() {
+            return Ok(None);
+        }
+        let what = "--otlp_header needs --otlp_endpoint: give both or neither";
+        return Err(FlagError::Contradiction(what.to_owned()));
+    };
+    let mut headers = HeaderMap::new();
+    for header in &flags.otlp_header {
+        let (Ok(name), Ok(mut value)) =
+            (header.name.parse::<HeaderName>(), HeaderValue::from_str(&header.value))
+        else {
+            return Err(FlagError::value("otlp_header", "...", "use name=value"));
+        };
+        value.set_sensitive(true);
+        headers.append(name, value);
+    }
+    Ok(Some(TraceSettings { url, headers }))
 }

@@ -131,6 +131,17 @@ impl Sources {
         self.flag_values.iter().find(|setting| setting.name == name)
     }
 
+    /// The values of a flag, as they were written.
+    pub fn texts(&self, name: &str) -> impl Iterator<Item = &str> {
+        let settings = self.flag_values.iter().filter(move |setting| setting.name == name);
+        settings.map(|setting| &*setting.value)
+    }
+
+    /// The first of the flags `names` that is given.
+    pub(super) fn first_of<'a>(&self, names: &[&'a str]) -> Option<&'a str> {
+        names.iter().copied().find(|name| self.find(name).is_some())
+    }
+
     /// Says where an invalid value comes from, unless that is the command line.
     pub(super) fn with_origin(&self, mut refusal: FlagError) -> FlagError {
         if let FlagError::Value { flag, value, advice } = &mut refusal {

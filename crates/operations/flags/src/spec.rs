@@ -21,13 +21,14 @@ pub(super) fn flags_of(command: &Command) -> Vec<FlagSpec> {
         let value_names = arg.get_value_names().unwrap_or_default();
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
         let default = help.split_once("[default: ").and_then(|(_, rest)| rest.strip_suffix(']'));
+        let parsed_default = arg.get_default_values().first().and_then(|value| value.to_str());
         Some(FlagSpec {
             name: arg.get_long()?.to_owned(),
             is_boolean: !arg.get_action().takes_values()
                 || arg.get_num_args().is_some_and(|range| range.min_values() == 0),
             is_repeatable: matches!(arg.get_action(), ArgAction::Append),
             example: value_names.first().map(ToString::to_string).unwrap_or_default(),
-            default: default.unwrap_or_default().to_owned(),
+            default: default.or(parsed_default).unwrap_or_default().to_owned(),
         })
     });
     flags.collect()

@@ -38,7 +38,7 @@ fn machine() -> Machine {
 
 fn flags(line: &[&str]) -> Result<Flags, FlagError> {
     match parse(words(line))? {
-        CommandLine::Node(flags) => Ok(*flags),
+        CommandLine::Run(flags) => Ok(*flags),
         other => panic!("{line:?} gave {other:?}"),
     }
 }
@@ -124,17 +124,17 @@ fn accepts_go_and_gnu_flag_syntax() {
         assert_eq!(slots(line), 4, "{line:?}");
     }
     for (line, expected) in [
-        (&["--compress"][..], Some("true")),
-        (&["-compress=false"], Some("false")),
-        (&["--compress", "false"], Some("false")),
-        (&["--compress", "-port=1"], Some("true")),
-        (&[], None),
+        (&["--write_back"][..], true),
+        (&["-write_back=false"], false),
+        (&["--write_back", "false"], false),
+        (&["--write_back", "-port=1"], true),
+        (&[], false),
     ] {
-        assert_eq!(flags(line).unwrap().compress.as_deref(), expected, "{line:?}");
+        assert_eq!(flags(line).unwrap().write_back, expected, "{line:?}");
     }
     // Values may start with a dash, and have equals signs.
     let header = flags(&["-required_header", "-x=--y=z"]).unwrap().required_header;
-    assert_eq!(header, ["-x=--y=z"]);
+    assert_eq!((&*header[0].name, &*header[0].value), ("-x", "--y=z"));
     let twice = flags(&["--platform=a=1", "--platform", "b=2"]).unwrap().platform;
     assert_eq!(twice, ["a=1", "b=2"]);
 }
@@ -143,11 +143,7 @@ fn accepts_go_and_gnu_flag_syntax() {
 fn subcommands_parse_their_own_arguments() {
     for template in ["{{ GetPrivateIP }}", "-x", "--port=1", ""] {
         let subcommand = Subcommand::Sockaddr { template: template.to_owned() };
-        assert_eq!(
-            parse(words(&["sockaddr", template])),
-            Ok(CommandLine::Subcommand(Box::new(subcommand))),
-            "{template}"
-        );
+        assert_eq!(flags(&["sockaddr", template]).unwrap().subcommand, Some(subcommand));
     }
     let message = |line: &[&str]| parse(words(line)).unwrap_err().to_string();
     assert_eq!(
@@ -165,12 +161,20 @@ fn subcommands_parse_their_own_arguments() {
     }
 }
 
+#[test]
+fn doctor_gets_an_invalid_value_to_report() {
+    let flags = flags(&["doctor", "--port=x"]).unwrap();
+    let refusal = flags.or_variables(&Environment::new()).unwrap_err();
+    assert_eq!(refusal.to_string(), "--port=x: use a port from 0 to 65535");
+}
+
 /// Reads one setting as text.
 type Read = fn(&Settings) -> String;
 
 #[test]
 fn each_value_is_parsed() {
-    let table: [(&str, Read, &str); 37] = [
+    let table: [(&str, Read, &str); _] = [
+        ("--keep_env=A, MY_*", |s| s.events.keep_env.join("|"), "A|MY_*"),
         ("--listen=127.0.0.1", |s| s.listen.to_string(), "127.0.0.1:1234"),
         ("--listen=localhost", |s| s.listen.to_string(), "127.0.0.1:1234"),
         ("--listen=[::1]", |s| s.listen.to_string(), "[::1]:1234"),
@@ -287,6 +291,12 @@ fn invalid_flags_give_one_line_errors() {
             "--autojoin_udp=10.0.0.255: '10.0.0.255' is not a broadcast address",
         ),
         ("--fetch_allow=a b", "--fetch_allow=a b: use a host, host:port, address or network"),
+        ("--redact=(a", "--redact=(a: unclosed group;"),
+        ("--redact=a*", "matches empty text"),
+        ("--keep_env=A=b", "--keep_env=A=b: use the name of a variable"),
+        ("--keep_env=*_A", "--keep_env=*_A: use the name of a variable"),
+        ("--webhook=topsecret", "--webhook=...: use the URL of an incoming webhook"),
+        ("--registry_mirror=u:topsecret@a", "--registry_mirror=<redacted>: "),
         ("--node_name=a\nb", "--node_name=a\\nb: use up to"),
         // Contradictions.
         ("--endpoint=https://s3.example.org", "--endpoint needs --bucket"),
@@ -489,17 +499,18 @@ fn timeout_limit_is_a_day_unless_a_flag_sets_it() {
 
 #[test]
 fn a_machine_whose_private_address_is_ipv6_needs_no_flags() {
-    let flags = Link { up: true, broadcast: true, ..Link::default() };
-    let interface = Interface { index: 2, name: "eth0".to_owned(), flags, ..Interface::default() };
+    let link = Link { up: true, broadcast: true, ..Link::default() };
+    let interface =
+        Interface { index: 2, name: "eth0".to_owned(), flags: link, ..Interface::default() };
     let entry =
         InterfaceAddress { address: "fd00::2/64".parse().unwrap(), interface: interface.into() };
     let machine =
         Machine { interfaces: Interfaces::new(vec![entry], Some("eth0".to_owned())), ..machine() };
     assert_eq!(
-        Settings::resolve(&Flags::default(), &machine).unwrap().listen.to_string(),
+        Settings::resolve(&flags(&[]).unwrap(), &machine).unwrap().listen.to_string(),
         "[fd00::2]:1234"
     );
-    let with_bucket = Flags { bucket: Some("builds".to_owned()), ..Flags::default() };
+    let with_bucket = flags(&["--bucket=builds"]).unwrap();
     assert_eq!(
         Settings::resolve(&with_bucket, &machine).unwrap().cluster.unwrap().autojoin_udp,
         []
@@ -518,7 +529,7 @@ fn a_percentage_of_the_disk_does_not_shrink_as_the_cache_fills() {
 #[test]
 fn a_machine_without_a_home_needs_a_cache_folder() {
     let without_home = Machine { cache_dir: None, ..machine() };
-    let message = Settings::resolve(&Flags::default(), &without_home).unwrap_err().to_string();
+    let message = Settings::resolve(&flags(&[]).unwrap(), &without_home).unwrap_err().to_string();
     assert!(message.contains("--cache_dir=: this user has no home folder"), "{message}");
 }
 
@@ -536,7 +547,8 @@ fn help_has_every_flag_and_equals_the_reference_page() {
     assert!(page.contains(&help), "docs/reference/flags.md differs from --help:\n{help}");
     assert!(help.lines().all(|line| line.len() <= 80), "{help}");
     for flag in Flags::command().get_arguments() {
-        assert!(flag.get_help().unwrap().to_string().contains("[default: "), "{flag}");
+        let names_default = flag.get_help().unwrap().to_string().contains("[default: ");
+        assert!(names_default || !flag.get_default_values().is_empty(), "{flag}");
     }
     let listed: Vec<_> = help
         .lines()
@@ -563,7 +575,7 @@ proptest! {
     ) {
         let line = std::iter::once("buildbuildbuild".to_owned()).chain(line).map(OsString::from);
         match parse(line) {
-            Ok(CommandLine::Node(flags)) => {
+            Ok(CommandLine::Run(flags)) => {
                 if let Err(refusal) = Settings::resolve(&flags, &machine()) {
                     prop_assert_eq!(refusal.to_string().lines().count(), 1);
                 }

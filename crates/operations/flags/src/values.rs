@@ -1,87 +1,280 @@
-//! Parsers for individual flag values.
+//! The parsers that clap calls for the values of flags, and the types of those values.
 //!
-//! An invalid value yields a [`FlagError`] with the flag's name, the value and advice.
+//! An invalid value yields a [`Refusal`] with advice. `argv` adds the flag's name and the value.
 
-use std::time::Duration;
+use std::{fmt::Display, ops::RangeInclusive, str::FromStr, time::Duration};
 
+use bbb_bucket::MIN_EXPIRE_AFTER;
+use bbb_build_events::SecretPattern;
+use bbb_membership::{HostPort, JoinList};
 use bbb_platform::decimal::{self, format_bytes};
+use clap::{Arg, ArgAction};
+use reqwest::Url;
 
 use super::{error::FlagError, units};
 
 /// Longest name of a node or cluster, in bytes.
 const MAX_NAME: usize = 100;
+/// Ten years. Longer durations could overflow a deadline.
+const MAX_DURATION: Duration = Duration::from_hours(3_650 * 24);
+const MIN_BUCKET_BYTES: u64 = 1 << 20;
+pub(crate) const MAX_WORKER_SLOTS: usize = 4_096;
 
-pub(crate) fn parse_port(flag: &'static str, text: &str, min: u16) -> Result<u16, FlagError> {
-    let port = text.parse().ok().filter(|port| *port >= min && !text.starts_with('+'));
-    port.ok_or_else(|| FlagError::value(flag, text, format!("use a port from {min} to 65535")))
+/// Why a value is invalid.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{advice}")]
+pub(crate) struct Refusal {
+    pub(crate) advice: String,
+    /// Stands in the message for a value that may hold a secret.
+    pub(crate) shown: Option<String>,
 }
 
-pub(crate) fn parse_count(
-    flag: &'static str,
-    text: Option<&str>,
-    default: usize,
-    range: std::ops::RangeInclusive<usize>,
-) -> Result<usize, FlagError> {
-    let Some(text) = text else { return Ok(default) };
-    let count = text.parse().ok().filter(|count| range.contains(count));
-    let advice = || format!("use a number from {} to {}", range.start(), range.end());
-    count.ok_or_else(|| FlagError::value(flag, text, advice()))
+impl Refusal {
+    pub(crate) fn new(advice: impl Display) -> Self {
+        Self { advice: advice.to_string(), shown: None }
+    }
+
+    pub(crate) fn of_secret(advice: impl Display) -> Self {
+        Self { shown: Some("...".to_owned()), ..Self::new(advice) }
+    }
 }
 
-pub(crate) fn parse_boolean(
-    flag: &'static str,
-    text: Option<&str>,
-    default: bool,
-) -> Result<bool, FlagError> {
-    let Some(text) = text else { return Ok(default) };
-    units::parse_bool(text).ok_or_else(|| FlagError::value(flag, text, "use true or false"))
+/// The value of `--worker_slots`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slots {
+    /// The number follows the load of the machine.
+    Auto,
+    /// This many.
+    Fixed(usize),
 }
 
-/// Whether a duration flag accepts 0.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Zero {
-    Allowed,
-    Refused,
+/// The value of `--sandbox_network`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SandboxNetwork {
+    /// Only for actions that ask for it.
+    Off,
+    /// The host's network and ports.
+    Host,
+    /// The network, with ports of the action's own.
+    Bridge,
 }
 
-pub(crate) fn parse_timeout(
-    flag: &'static str,
-    text: Option<&str>,
-    default: Duration,
-    zero: Zero,
-) -> Result<Duration, FlagError> {
-    /// Ten years. Longer durations could overflow a deadline.
-    const MAX: Duration = Duration::from_secs(3_650 * 86_400);
-    let Some(text) = text else { return Ok(default) };
-    let allows_zero = zero == Zero::Allowed;
-    let is_valid = |duration: &Duration| *duration <= MAX && (allows_zero || !duration.is_zero());
-    let parsed = decimal::duration(text).filter(is_valid);
-    let lower_bound = if allows_zero { "" } else { " more than 0" };
-    let advice = format!("use a duration{lower_bound}, like 300s, 5min, 1h30m, 2w or 6months");
-    parsed.ok_or_else(|| FlagError::value(flag, text, advice))
+/// How log lines are written (`--log_format`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Human-readable lines.
+    Text,
+    /// One JSON object a line.
+    Json,
 }
 
-pub(crate) fn parse_choice<T: Copy>(
-    flag: &'static str,
-    text: Option<&str>,
-    choices: &[(&str, T)],
-    default: T,
-) -> Result<T, FlagError> {
-    let Some(text) = text else { return Ok(default) };
-    let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
-    let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
-    found
-        .map(|(_, choice)| *choice)
-        .ok_or_else(|| FlagError::value(flag, text, format!("use {}", names.join(" or "))))
+/// Who may open the web UI (`--pages`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WebUiMode {
+    /// Protected like the API.
+    Auto,
+    /// Readable without the required header.
+    Open,
+    /// Not served.
+    Off,
 }
 
-pub(crate) fn parse_name(flag: &'static str, text: &str) -> Result<String, FlagError> {
+/// A webhook's URL. It is the only credential that the webhook asks for, so it is never shown.
+#[derive(Clone, PartialEq, Eq)]
+pub struct WebhookUrl(pub Url);
+
+impl std::fmt::Debug for WebhookUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("WebhookUrl(..)")
+    }
+}
+
+/// Adds a method to the attributes of flags.
+pub(crate) trait BooleanFlag {
+    /// Makes a flag that may stand alone, or have a value such as `=false`.
+    fn boolean(self, default: bool) -> Self;
+}
+
+impl BooleanFlag for Arg {
+    fn boolean(self, default: bool) -> Self {
+        let parse = |text: &str| units::parse_bool(text).ok_or(Refusal::new("use true or false"));
+        self.value_name("BOOL")
+            .action(ArgAction::Set)
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .default_value(if default { "true" } else { "false" })
+            .value_parser(parse)
+    }
+}
+
+/// For a type whose own error is the advice.
+pub(crate) fn parsed<T: FromStr<Err: Display>>(text: &str) -> Result<T, Refusal> {
+    text.parse().map_err(Refusal::new)
+}
+
+/// The same for a value that may have credentials in it, as a URL can.
+pub(crate) fn parsed_address<T: FromStr<Err: Display>>(text: &str) -> Result<T, Refusal> {
+    let shown = Some(bbb_platform::redacted("", text).to_owned());
+    parsed(text).map_err(|refusal| Refusal { shown, ..refusal })
+}
+
+pub(crate) fn port(min: u16) -> impl Fn(&str) -> Result<u16, Refusal> + Clone {
+    move |text| {
+        let port = text.parse().ok().filter(|port| *port >= min && !text.starts_with('+'));
+        port.ok_or_else(|| Refusal::new(format!("use a port from {min} to 65535")))
+    }
+}
+
+pub(crate) fn count(
+    range: RangeInclusive<usize>,
+) -> impl Fn(&str) -> Result<usize, Refusal> + Clone {
+    move |text| {
+        let count = text.parse().ok().filter(|count| range.contains(count));
+        let advice = || format!("use a number from {} to {}", range.start(), range.end());
+        count.ok_or_else(|| Refusal::new(advice()))
+    }
+}
+
+pub(crate) fn choice<T: Copy + Sync>(
+    choices: &'static [(&'static str, T)],
+) -> impl Fn(&str) -> Result<T, Refusal> + Clone {
+    move |text| {
+        let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
+        found.map(|(_, choice)| *choice).ok_or_else(|| {
+            let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
+            Refusal::new(format!("use {}", names.join(" or ")))
+        })
+    }
+}
+
+pub(crate) fn slots(text: &str) -> Result<Slots, Refusal> {
+    if text.trim().eq_ignore_ascii_case("auto") {
+        return Ok(Slots::Auto);
+    }
+    count(0..=MAX_WORKER_SLOTS)(text).map(Slots::Fixed)
+}
+
+pub(crate) fn sandbox_network(text: &str) -> Result<SandboxNetwork, Refusal> {
+    match units::parse_bool(text) {
+        Some(true) => Ok(SandboxNetwork::Host),
+        Some(false) => Ok(SandboxNetwork::Off),
+        None if text.trim().eq_ignore_ascii_case("bridge") => Ok(SandboxNetwork::Bridge),
+        None => Err(Refusal::new("use bridge, true or false")),
+    }
+}
+
+const DURATION_EXAMPLES: &str = "like 300s, 5min, 1h30m, 2w or 6months";
+
+pub(crate) fn duration(text: &str) -> Result<Duration, Refusal> {
+    let duration = decimal::duration(text).filter(|duration| *duration <= MAX_DURATION);
+    duration.ok_or_else(|| Refusal::new(format!("use a duration, {DURATION_EXAMPLES}")))
+}
+
+pub(crate) fn positive_duration(text: &str) -> Result<Duration, Refusal> {
+    let duration = duration(text).ok().filter(|duration| !duration.is_zero());
+    duration.ok_or_else(|| Refusal::new(format!("use a duration more than 0, {DURATION_EXAMPLES}")))
+}
+
+pub(crate) fn name(text: &str) -> Result<String, Refusal> {
     let is_valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if text.is_empty() || text.len() > MAX_NAME || !text.chars().all(is_valid) {
-        let advice = format!("use up to {MAX_NAME} letters, digits, -, _ and .");
-        return Err(FlagError::value(flag, text, advice));
+        return Err(Refusal::new(format!("use up to {MAX_NAME} letters, digits, -, _ and .")));
     }
     Ok(text.to_owned())
+}
+
+/// Refuses an empty value.
+pub(crate) fn text(advice: &'static str) -> impl Fn(&str) -> Result<String, Refusal> + Clone {
+    move |text| if text.trim().is_empty() { Err(Refusal::new(advice)) } else { Ok(text.to_owned()) }
+}
+
+fn http_url(text: &str) -> Option<Url> {
+    Url::parse(text.trim()).ok().filter(|url| ["http", "https"].contains(&url.scheme()))
+}
+
+pub(crate) fn zone(text: &str) -> Result<String, Refusal> {
+    name(&text.trim().to_ascii_lowercase())
+}
+
+pub(crate) fn pool(text: &str) -> Result<String, Refusal> {
+    bbb_platform::parse_pool(text).map_err(Refusal::new)
+}
+
+pub(crate) fn endpoint(text: &str) -> Result<String, Refusal> {
+    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
+    if rest.is_none_or(str::is_empty) {
+        return Err(Refusal::new("use a URL, like https://s3.example.org"));
+    }
+    Ok(text.to_owned())
+}
+
+pub(crate) fn expiry(text: &str) -> Result<Duration, Refusal> {
+    let after = positive_duration(text)?;
+    if after < MIN_EXPIRE_AFTER {
+        let min = units::format_duration(MIN_EXPIRE_AFTER);
+        return Err(Refusal::new(format!("use at least {min}, like 30d")));
+    }
+    Ok(after)
+}
+
+pub(crate) fn bucket_size(text: &str) -> Result<u64, Refusal> {
+    let bytes = units::parse_bytes(text).filter(|bytes| *bytes >= MIN_BUCKET_BYTES);
+    bytes.ok_or_else(|| Refusal::new("use a size of at least 1MiB, like 2TB"))
+}
+
+pub(crate) fn join_list(list: &str) -> Result<Vec<HostPort>, Refusal> {
+    let hosts: Vec<_> = list.split(',').map(str::trim).map(parsed).collect::<Result<_, _>>()?;
+    JoinList::check(&hosts).map_err(Refusal::new)?;
+    Ok(hosts)
+}
+
+/// The scheme, host and port, as a browser writes them in `Origin`.
+pub(crate) fn origin(text: &str) -> Result<String, Refusal> {
+    if let Some(url) = http_url(text) {
+        let origin = url.origin().ascii_serialization();
+        if format!("{origin}/") == url.as_str() {
+            return Ok(origin);
+        }
+    }
+    let advice = "use http:// or https:// and a host, without a path: https://builds.example.com";
+    Err(Refusal::new(advice))
+}
+
+/// Appends the path of traces, as OpenTelemetry's SDKs do with a base URL.
+pub(crate) fn traces_url(text: &str) -> Result<Url, Refusal> {
+    const PATH: &str = "/v1/traces";
+    let advice = "use the URL of a collector's OTLP/HTTP port, like http://collector:4318";
+    let mut url = http_url(text).ok_or_else(|| Refusal::new(advice))?;
+    let base = url.path().trim_end_matches('/').trim_end_matches(PATH).to_owned();
+    url.set_path(&(base + PATH));
+    Ok(url)
+}
+
+pub(crate) fn webhook(text: &str) -> Result<WebhookUrl, Refusal> {
+    let advice = "use the URL of an incoming webhook, like https://hooks.slack.com/services/...";
+    http_url(text).map(WebhookUrl).ok_or_else(|| Refusal::of_secret(advice))
+}
+
+pub(crate) fn secret_pattern(text: &str) -> Result<SecretPattern, Refusal> {
+    text.parse().map_err(|error: String| {
+        // The lines before the last repeat the pattern.
+        let cause = error.lines().last().unwrap_or("").trim_start_matches("error: ");
+        Refusal::new(format!("{cause}; use a regular expression, like 'sk-\\w+'"))
+    })
+}
+
+/// Names of variables or their starts, separated by commas.
+pub(crate) fn variable_names(list: &str) -> Result<Vec<String>, Refusal> {
+    let names = Vec::from_iter(list.split(',').map(|name| name.trim().to_owned()));
+    for name in &names {
+        let start = name.strip_suffix('*').unwrap_or(name);
+        if name.is_empty() || start.contains(['=', '*', ' ', '$']) {
+            let advice = "use the name of a variable, like CFLAGS, or its start, like 'MY_*'";
+            return Err(Refusal::new(advice));
+        }
+    }
+    Ok(names)
 }
 
 /// A header with a secret value.
@@ -101,8 +294,8 @@ impl std::fmt::Debug for RequiredHeader {
 }
 
 /// A header name by RFC 9110, that gRPC carries as text; its value is not shown when refused.
-pub(crate) fn parse_header(flag: &'static str, text: &str) -> Result<RequiredHeader, FlagError> {
-    let refused = |advice: &str| Err(FlagError::value(flag, "...", advice));
+pub(crate) fn header(text: &str) -> Result<RequiredHeader, Refusal> {
+    let refused = |advice: &str| Err(Refusal::of_secret(advice));
     let Some((name, value)) = text.split_once('=') else {
         return refused("use name=value");
     };
@@ -169,14 +362,9 @@ pub(crate) fn platform(properties: &[String]) -> Result<Vec<(String, String)>, F
 }
 
 /// Translates Go log levels to `tracing` directives, both bare and as `target=level`.
-pub(crate) fn parse_log_filter(text: &str) -> Result<String, FlagError> {
-    let refused = || {
-        FlagError::value(
-            "loglevel",
-            text,
-            "use panic, fatal, error, warn, info, debug or trace, or target=level",
-        )
-    };
+pub(crate) fn log_filter(text: &str) -> Result<String, Refusal> {
+    let refused =
+        || Refusal::new("use panic, fatal, error, warn, info, debug or trace, or target=level");
     // Counts the directives without a target.
     let mut bare = 0;
     let mut directives = Vec::new();

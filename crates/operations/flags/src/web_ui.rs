@@ -3,9 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use bbb_trends::Prices;
-use reqwest::Url;
 
-use super::{error::FlagError, raw::Flags, values::parse_choice};
+use super::{error::FlagError, raw::Flags, values::WebUiMode};
 
 /// Where the web UI is served, and to whom.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,34 +19,19 @@ pub struct WebUiFlags {
     pub prices: Option<Prices>,
 }
 
-/// Who may open the web UI (`--pages`).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WebUiMode {
-    /// Protected like the API.
-    Auto,
-    /// Readable without the required header.
-    Open,
-    /// Not served.
-    Off,
-}
-
-const MODES: [(&str, WebUiMode); 3] =
-    [("auto", WebUiMode::Auto), ("open", WebUiMode::Open), ("off", WebUiMode::Off)];
-
 impl WebUiFlags {
     /// `host` is the address of `--listen`, for a `--pages_listen` that gives only a port.
     pub(super) fn parse(flags: &Flags, host: IpAddr) -> Result<Self, FlagError> {
-        let mode = parse_choice("pages", flags.pages.as_deref(), &MODES, WebUiMode::Auto)?;
         let listen = flags.pages_listen.as_deref().map(|text| address(text, host)).transpose()?;
-        if mode == WebUiMode::Off && listen.is_some() {
+        if flags.pages == WebUiMode::Off && listen.is_some() {
             let what = "--pages=off serves no pages: leave out --pages_listen";
             return Err(FlagError::Contradiction(what.to_owned()));
         }
         Ok(Self {
-            mode,
+            mode: flags.pages,
             listen,
-            public_url: flags.public_url.as_deref().map(origin).transpose()?,
-            prices: flags.price.as_deref().map(prices).transpose()?,
+            public_url: flags.public_url.clone(),
+            prices: flags.price.clone(),
         })
     }
 }
@@ -60,23 +44,10 @@ fn address(text: &str, host: IpAddr) -> Result<SocketAddr, FlagError> {
     address.ok_or_else(|| FlagError::value("pages_listen", text, advice))
 }
 
-fn prices(text: &str) -> Result<Prices, FlagError> {
-    text.parse::<Prices>().map_err(|error| FlagError::value("price", text, error.to_string()))
-}
-
-fn origin(text: &str) -> Result<String, FlagError> {
-    let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
-    let origin = url.and_then(|url| {
-        Some(url.origin().ascii_serialization())
-            .filter(|origin| format!("{origin}/") == url.as_str())
-    });
-    let advice = "use http:// or https:// and a host, without a path: https://builds.example.com";
-    origin.ok_or_else(|| FlagError::value("public_url", text, advice))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::origin;
 
     #[test]
     fn public_url_becomes_an_origin() {

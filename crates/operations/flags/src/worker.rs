@@ -1,9 +1,11 @@
 //! Resolves the settings of `buildbuildbuild worker`, an external worker. It accepts only a subset
 //! of a node's flags, and defaults to automatic slots and a mandatory sandbox.
 
+use bbb_sandbox::Mode;
+
 use super::{
     error::FlagError, machine::Machine, raw::Flags, settings::Settings, sources::Origin,
-    subcommand::WORKER_FLAGS,
+    subcommand::WORKER_FLAGS, values::Slots,
 };
 
 impl Settings {
@@ -25,11 +27,10 @@ impl Settings {
             )));
         }
         let mut flags = flags.clone();
-        flags.worker_slots.get_or_insert_with(|| "auto".to_owned());
+        flags.worker_slots.get_or_insert(Slots::Auto);
         // Without a sandbox, a worker takes actions only if its operator says so.
-        if flags.sandbox.as_deref().is_none_or(|choice| choice.trim().eq_ignore_ascii_case("auto"))
-        {
-            flags.sandbox = Some("namespaces".to_owned());
+        if flags.sandbox == Mode::Auto {
+            flags.sandbox = Mode::Namespaces;
         }
         // An external worker binds no port, so it needs no private address.
         flags.listen = Some("127.0.0.1".to_owned());

@@ -85,7 +85,7 @@ impl Folder {
         }
         Ok(Self {
             dir: dir.to_owned(),
-            needs: ServiceNeeds::of(&flags)?,
+            needs: ServiceNeeds::of(&flags),
             server: admin_value(dir, "BBB_SERVER"),
             machines: read_list(&dir.join(NODES))?,
             workers: read_list(&dir.join(WORKERS))?,
@@ -168,7 +168,7 @@ impl Folder {
         Record {
             machines: self.machines.to_string(),
             workers: self.workers.to_string(),
-            slots: self.flags.worker_slots.clone(),
+            slots: self.flags.sources.texts("worker_slots").next().map(str::to_owned),
             server: self.server.clone(),
             ca: read_text(self.dir.join(CA)).ok(),
             unit: self.own_version(UNIT),
@@ -287,7 +287,7 @@ fn settings_file(dir: &Path) -> anyhow::Result<PathBuf> {
 /// Reads the file as `--config` does, so a misspelt variable is an error.
 fn read_flags(path: &Path) -> anyhow::Result<Flags> {
     let words = ["buildbuildbuild".into(), format!("--config={}", path.display()).into()];
-    let CommandLine::Node(flags) = bbb_flags::parse_in(words, &Environment::new())? else {
+    let CommandLine::Run(flags) = bbb_flags::parse_in(words, &Environment::new())? else {
         anyhow::bail!("{} has no settings of a node", path.display());
     };
     let text = read_text(path).unwrap_or_default();

@@ -77,7 +77,8 @@ pub(super) async fn run(folder: &Folder, args: &DeployArgs) -> anyhow::Result<Ve
 /// The machine's bucket, if that is not the folder's.
 pub(super) fn other_bucket<'a>(folder: &Folder, installed: &'a Installed) -> Option<&'a str> {
     let bucket = installed.variables.get("BBB_BUCKET")?.trim_end_matches('/');
-    let own = folder.flags.bucket.as_deref().map(|bucket| bucket.trim_end_matches('/'));
+    let own =
+        folder.flags.sources.texts("bucket").next().map(|bucket| bucket.trim_end_matches('/'));
     (Some(bucket) != own).then_some(bucket)
 }
 

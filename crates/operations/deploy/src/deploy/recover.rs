@@ -214,8 +214,8 @@ fn update_admin_file(
     let variable = |name| installed.variables.get(name);
     let header = variable("BBB_REQUIRED_HEADER");
     if folder.dir.join(ADMIN_FILE).exists() {
-        let old = &folder.flags.required_header;
-        return header.map_or(Ok(()), |new| folder.replace_admin_secret(old, new));
+        let old = Vec::from_iter(folder.flags.sources.texts("required_header").map(str::to_owned));
+        return header.map_or(Ok(()), |new| folder.replace_admin_secret(&old, new));
     }
     let server = folder.server.clone().unwrap_or_else(|| {
         let scheme = if variable("BBB_TLS_CERT").is_some() { "grpcs" } else { "grpc" };

@@ -10,7 +10,7 @@ fn parse(line: &[&str], variables: &[(&str, &str)], file: &[u8]) -> Result<Flags
     environment.insert("BBB_CONFIG".into(), config.path().display().to_string());
     let words = ["buildbuildbuild"].iter().chain(line).map(Into::into);
     match crate::parse_in(words, &environment)? {
-        CommandLine::Node(flags) => Ok(*flags),
+        CommandLine::Run(flags) => Ok(*flags),
         other => panic!("{other:?}"),
     }
 }
@@ -31,11 +31,11 @@ fn flags_precede_variables_which_precede_the_file() {
         ("BBB_PLATFORM_2", "c=2"),
     ];
     let flags = parse(&["--port=1"], &variables, file).unwrap();
-    assert_eq!(flags.port.unwrap(), "1");
+    assert_eq!(flags.port, 1);
     assert_eq!(flags.memory.unwrap(), "2GiB");
-    assert_eq!(flags.worker_slots.unwrap(), "3");
+    assert_eq!(flags.worker_slots, Some(crate::Slots::Fixed(3)));
     assert_eq!(flags.platform, ["b=2", "c=2"]);
-    assert_eq!(flags.fetch_only, ["a", "b"]);
+    assert_eq!(flags.fetch_only, ["a", "b"].map(|host| host.parse().unwrap()));
 }
 
 #[test]
