@@ -39,7 +39,10 @@ pub fn conceal_secrets(flags: &Flags) {
             || bbb_platform::redacted(name, value) != value
     };
     if let Err(error) = bbb_sandbox::conceal_secrets(is_secret_variable, &values) {
-        tracing::warn!(%error, "Failed to remove secrets from the process list; other processes may read those in flags and variables. Give secrets in --config or --secret_key_file instead");
+        tracing::warn!(
+            id = "secrets_in_process_list", %error,
+            "Failed to remove secrets from the process list; other processes may read those in flags and variables. Give secrets in --config or --secret_key_file instead"
+        );
     }
 }
 

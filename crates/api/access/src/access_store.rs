@@ -147,7 +147,10 @@ impl AccessStore {
             let outcome = self.list_if_changed().await;
             let (_, before) = self.last_poll.send_replace((started, outcome.clone()));
             if let (Ok(()), Err(error)) = (before, outcome) {
-                tracing::warn!(%error, "Failed to read the stored tokens; keeping the known ones, so new tokens fail and revoked ones still work. Check access to the bucket");
+                tracing::warn!(
+                    id = "tokens_unreadable", %error,
+                    "Failed to read the stored tokens; keeping the known ones, so new tokens fail and revoked ones still work. Check access to the bucket"
+                );
             }
         }
     }

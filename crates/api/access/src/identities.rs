@@ -339,6 +339,7 @@ impl Identities {
                 }
                 Err(error) => {
                     tracing::warn!(
+                        id = "policy_refused",
                         error,
                         "Refused the changed policy file; keeping the last one. Correct the file before the node restarts"
                     );
@@ -371,7 +372,12 @@ fn parse(path: &Path, bytes: &FileBytes) -> Result<PolicyFile, String> {
     let policy = PolicyFile::parse(bytes.as_ref()?).map_err(|error| format!("{path}, {error}"))?;
     for warning in policy.warnings() {
         let problem = format!("{path}, {warning}");
-        tracing::warn!(problem, fix = warning.fix, "The policy file has a probable mistake");
+        tracing::warn!(
+            id = "policy_mistake",
+            problem,
+            fix = warning.fix,
+            "The policy file has a probable mistake"
+        );
     }
     Ok(policy)
 }

@@ -223,6 +223,7 @@ impl Distrust {
             if let (Err(error), false) = (&read, was_failing) {
                 let error = format!("{error:#}");
                 tracing::warn!(
+                    id = "cutoff_unreadable",
                     error,
                     "Failed to refresh the distrust cutoff; keeping the last one, so newly distrusted results may be served. Check access to the bucket"
                 );

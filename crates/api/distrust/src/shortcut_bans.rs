@@ -182,6 +182,7 @@ impl ShortcutBans {
             if let (Err(error), false) = (&synced, was_failing) {
                 let error = format!("{error:#}");
                 tracing::warn!(
+                    id = "cold_tools_unreadable",
                     error,
                     "Failed to read or store the cold tools; trying again. Persistent workers and reuse are off until the list has been read once. Check access to cold-tools/v1/ in the bucket and in --cache_dir"
                 );

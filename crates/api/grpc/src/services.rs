@@ -163,7 +163,10 @@ impl Services {
         match (reflection::v1(), reflection::v1alpha()) {
             (Ok(v1), Ok(v1alpha)) => self.with_service(v1).with_service(v1alpha),
             (Err(error), _) | (_, Err(error)) => {
-                tracing::warn!(%error, "Failed to decode service descriptors; continuing without gRPC reflection. Please report this bug");
+                tracing::warn!(
+                    id = "reflection_failed", %error,
+                    "Failed to decode service descriptors; continuing without gRPC reflection. Please report this bug"
+                );
                 self
             }
         }

@@ -63,7 +63,10 @@ impl IntoStatus for Error {
             Self::Full { .. } => exhausted("storage", message),
             Self::Denied(why) => permission_denied(why),
             Self::Unavailable { source, .. } => {
-                tracing::warn!(error = %source, "{message}. If this lasts, run `buildbuildbuild status`");
+                tracing::warn!(
+                    id = "storage_unavailable", error = %source,
+                    "{message}. If this lasts, run `buildbuildbuild status`"
+                );
                 unavailable(format!("{message}: {source}"))
             }
         }

@@ -180,7 +180,10 @@ impl Issuer {
         if let Err(error) = &outcome
             && let Some(left_out) = self.warnings.admit()
         {
-            tracing::warn!(issuer = self.url, %error, left_out, "Failed to read the keys of an issuer; keeping the known ones. Check that this node reaches the issuer");
+            tracing::warn!(
+                id = "issuer_keys_unreadable", issuer = self.url, %error, left_out,
+                "Failed to read the keys of an issuer; keeping the known ones. Check that this node reaches the issuer"
+            );
         }
         *last_read = Some((started, outcome.clone()));
         outcome

@@ -174,7 +174,10 @@ impl Issuer {
             }
             Err(error) => {
                 if let Some(left_out) = self.user_info_warnings.admit() {
-                    tracing::warn!(issuer = self.url, %error, left_out, "Failed to read the UserInfo of a person; using only the ID token, which may give fewer permissions. The person should sign in again once the issuer answers");
+                    tracing::warn!(
+                        id = "user_info_unreadable", issuer = self.url, %error, left_out,
+                        "Failed to read the UserInfo of a person; using only the ID token, which may give fewer permissions. The person should sign in again once the issuer answers"
+                    );
                 }
                 // Some issuers put the address into the token, and say only at this endpoint that
                 // it is unverified. Without that answer the address cannot be trusted, so it is

@@ -32,14 +32,20 @@ impl ConnectionLog {
     /// Logs a failure of `accept`.
     pub(crate) fn accept(&self, error: &io::Error) {
         if let Some(left_out) = self.accept.admit() {
-            tracing::warn!(%error, left_out, "Failed to accept a connection; retrying. If the node is out of file descriptors, raise its limit (LimitNOFILE=)");
+            tracing::warn!(
+                id = "accept_failed", %error, left_out,
+                "Failed to accept a connection; retrying. If the node is out of file descriptors, raise its limit (LimitNOFILE=)"
+            );
         }
     }
 
     /// A connection was refused because `limit` connections are busy.
     pub(crate) fn too_many(&self, from: SocketAddr, limit: usize) {
         if let Some(left_out) = self.too_many.admit() {
-            tracing::warn!(%from, limit, left_out, "Refused a connection: too many are busy. Unless one client opens most of them, raise --memory or the limit of open files, or add nodes");
+            tracing::warn!(
+                id = "too_many_connections", %from, limit, left_out,
+                "Refused a connection: too many are busy. Unless one client opens most of them, raise --memory or the limit of open files, or add nodes"
+            );
         }
     }
 
@@ -69,7 +75,10 @@ impl ConnectionLog {
                 if let Some(callback) = &self.on_refused_node {
                     callback(from, cause);
                 } else if let Some(left_out) = self.node.admit() {
-                    tracing::warn!(%from, left_out, error, "Refused a node connection; if the host should be a member, compare its key and clock with this node's");
+                    tracing::warn!(
+                        id = "node_connection_refused", %from, left_out, error,
+                        "Refused a node connection; if the host should be a member, compare its key and clock with this node's"
+                    );
                 }
             }
         }

@@ -175,6 +175,7 @@ impl ClientTls {
                     let error = with_causes(&error);
                     if error != last_error {
                         tracing::warn!(
+                            id = "tls_reload_failed",
                             error,
                             "Failed to reload the TLS files; keeping the old certificate. Correct the files before it expires or the node restarts"
                         );

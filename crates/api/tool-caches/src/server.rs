@@ -160,6 +160,7 @@ impl ToolCaches {
         self.metrics.count_unavailable(tool);
         if let Some(left_out) = self.outage_log.admit() {
             tracing::warn!(
+                id = "tool_cache_unavailable",
                 tool,
                 error,
                 left_out,

@@ -77,7 +77,7 @@ impl TaskGroup {
         let stop = self.stop.clone();
         let guarded = async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-                tracing::error!("task panicked; please report this bug");
+                tracing::error!(id = "task_panicked", "task panicked; please report this bug");
                 let message = format!("task {group}/{name} panicked");
                 if let Some(host) = host::current() {
                     host.panicked(message.clone());
@@ -131,6 +131,7 @@ impl TaskGroup {
         self.tracker.close();
         if time::timeout(grace, self.tracker.wait()).await.is_err() {
             tracing::warn!(
+                id = "tasks_outlast_shutdown",
                 group = self.name,
                 left = self.len(),
                 "Tasks still running after the shutdown grace period; no longer waiting for them. Unless the disk or the bucket hangs, please report this bug"

@@ -26,7 +26,10 @@ impl<T> OrBug for Option<T> {
     fn or_bug(self) -> Self {
         if self.is_none() {
             let at = Location::caller();
-            tracing::error!(%at, "An entry that must exist is missing; please report this bug, and restart the node if a build hangs");
+            tracing::error!(
+                id = "entry_missing", %at,
+                "An entry that must exist is missing; please report this bug, and restart the node if a build hangs"
+            );
         }
         debug_assert!(self.is_some(), "an entry that must exist is missing");
         self

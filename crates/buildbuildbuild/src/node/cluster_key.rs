@@ -76,6 +76,7 @@ async fn keep(bucket: Arc<Bucket>, key: Bytes) {
             && stored != key
         {
             tracing::warn!(
+                id = "cluster_key_changed",
                 "The bucket has a new cluster key, so nodes that start now do not join this one. Restart this node"
             );
             return;

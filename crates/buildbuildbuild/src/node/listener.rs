@@ -45,7 +45,10 @@ pub(crate) fn listen_on_loopback(port: u16) -> Option<TcpListener> {
     let address = (Ipv4Addr::LOCALHOST, port).into();
     let listener = bind_socket(address).and_then(|socket| socket.listen(BACKLOG));
     let warn = |error: &io::Error| {
-        tracing::warn!(%error, "Cannot listen on {address} too; commands on this machine need --server");
+        tracing::warn!(
+            id = "loopback_in_use", %error,
+            "Cannot listen on {address} too; commands on this machine need --server"
+        );
     };
     listener.inspect_err(warn).ok()
 }

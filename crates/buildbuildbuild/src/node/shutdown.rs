@@ -100,7 +100,10 @@ impl Shutdown<'_> {
         };
         tokio::select! {
             () = stopping => {}
-            signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
+            signal = signals.next() => tracing::warn!(
+                id = "stopping_at_once", signal,
+                "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"
+            ),
         }
         outcome
     }

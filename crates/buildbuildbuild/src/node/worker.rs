@@ -227,6 +227,7 @@ async fn layer_settings(
     let Some(flags) = flags else { return Default::default() };
     if let Err(reason) = bbb_input_layer::trial(sandbox).await {
         tracing::warn!(
+            id = "no_fuse",
             flags,
             reason,
             remedy = FUSE_REMEDY,
@@ -318,7 +319,10 @@ async fn start_sandbox(
             "cannot create the worker's folder (--cache_dir); check its permissions and free space",
         )?;
         if let Err(error) = bbb_worker::stop_inheritance(folder) {
-            tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs. Make the node's user its owner, or use another file system");
+            tracing::warn!(
+                id = "folder_group_kept", path = %folder.display(), %error,
+                "Failed to reset the group and default ACL of the worker's folder; they may show in outputs. Make the node's user its owner, or use another file system"
+            );
         }
     }
     let mut config = settings.sandbox_config(folder);
@@ -334,7 +338,10 @@ async fn start_sandbox(
             .context("cannot protect the node's memory from actions")?;
     }
     if let Some(file) = bbb_sandbox::oom_group_file() {
-        tracing::warn!(file = %file.display(), remedy = OOM_GROUP_REMEDY, "memory.oom.group is set; if actions exhaust the memory, the kernel kills the node and all its actions");
+        tracing::warn!(
+            id = "oom_group", file = %file.display(), remedy = OOM_GROUP_REMEDY,
+            "memory.oom.group is set; if actions exhaust the memory, the kernel kills the node and all its actions"
+        );
     }
     Ok(sandbox)
 }

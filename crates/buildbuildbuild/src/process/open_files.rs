@@ -33,6 +33,7 @@ pub(crate) fn count() -> u64 {
 fn warn_if_low(limit: u64) {
     if limit < RECOMMENDED_LIMIT {
         tracing::warn!(
+            id = "few_open_files",
             limit,
             "The open file limit is low, which restricts connections and blob transfers; raise \
              it to {RECOMMENDED_LIMIT} (ulimit -Hn, LimitNOFILE=)"

@@ -80,6 +80,9 @@ pub(crate) fn notify_stopping() {
 
 fn notify(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {
-        tracing::warn!(%error, "Failed to notify the service manager; it may restart the node. Check NOTIFY_SOCKET, and unset it if systemd does not manage this process");
+        tracing::warn!(
+            id = "notify_failed", %error,
+            "Failed to notify the service manager; it may restart the node. Check NOTIFY_SOCKET, and unset it if systemd does not manage this process"
+        );
     }
 }

@@ -113,6 +113,7 @@ impl ClusterClient {
             if let Err(error) = self.renew_headers().await {
                 let error = format!("{error:#}");
                 tracing::warn!(
+                    id = "login_renewal_failed",
                     error,
                     "Failed to renew the worker's login; keeping its last token. Fix the cause before that token expires"
                 );

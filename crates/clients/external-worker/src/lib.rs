@@ -177,7 +177,10 @@ impl ExternalWorker {
             };
             tokio::select! {
                 _ = draining => {}
-                signal = signals.next() => tracing::warn!(signal, "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"),
+                signal = signals.next() => tracing::warn!(
+                    id = "stopping_at_once", signal,
+                    "Stopping at once; running actions are killed. To let them finish, send no signal during the drain"
+                ),
             }
         };
         let outcome = tokio::select! {

@@ -107,6 +107,7 @@ impl Attach for Dialler {
             self.cluster.refuse(message);
         } else if history.logged.as_ref() != Some(&message) {
             tracing::warn!(
+                id = "attach_failed",
                 reason = message,
                 "Failed to attach to the cluster; retrying. If this lasts, run `buildbuildbuild doctor --server=URL` here"
             );

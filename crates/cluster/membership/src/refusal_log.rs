@@ -35,7 +35,7 @@ impl RefusalLog {
     /// Logs a refusal, unless one from this address was logged within the last minute.
     pub fn warn(&self, now: Instant, from: IpAddr, why: &dyn fmt::Display) {
         if let Some(left_out) = self.admit(now, from) {
-            tracing::warn!(%from, left_out, "{} refused: {why}", self.what);
+            tracing::warn!(id = "sender_refused", %from, left_out, "{} refused: {why}", self.what);
         }
     }
 

@@ -247,6 +247,7 @@ impl UnpackedImages {
             }
             Err(error) => {
                 tracing::warn!(
+                    id = "image_failed",
                     image,
                     error = with_causes(&error),
                     "Failed to provide an image; the actions that wait for it fail. See docs/reference/registries.md#errors"

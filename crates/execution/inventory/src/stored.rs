@@ -79,7 +79,10 @@ impl Saved {
         };
         let decoded = bbb_sync::spawn_blocking(move || Self::decode(&bytes)).await?;
         Ok(decoded.unwrap_or_else(|error| {
-            tracing::warn!(%error, "The inventory of the workers' tools is damaged; it is begun again, and earlier results become cache misses");
+            tracing::warn!(
+                id = "inventory_damaged", %error,
+                "The inventory of the workers' tools is damaged; it is begun again, and earlier results become cache misses"
+            );
             Self::default()
         }))
     }

@@ -123,6 +123,7 @@ impl WorkerConnection {
             // previous lease's last report was read.
             Err(TrySendError::Full(report)) => {
                 tracing::warn!(
+                    id = "report_dropped",
                     ?report,
                     "The scheduler is not reading this worker's reports; dropping a report. If this repeats, check the leader's CPU and network, or restart it"
                 );

@@ -279,7 +279,10 @@ impl LayerPool {
     ) -> (LayerGuard, Vec<LayerGuard>) {
         if !table.fits(size) {
             self.budget_warning.call_once(|| {
-                tracing::warn!(budget_bytes = table.disk_bytes, "The inputs of running actions exceed their part of --cache_size; they take space beyond it and are copied more often, so raise it or lower --worker_slots");
+                tracing::warn!(
+                    id = "inputs_exceed_cache", budget_bytes = table.disk_bytes,
+                    "The inputs of running actions exceed their part of --cache_size; they take space beyond it and are copied more often, so raise it or lower --worker_slots"
+                );
             });
         }
         let name = format!("{:x}", self.next_name.fetch_add(1, Ordering::Relaxed));
@@ -399,6 +402,9 @@ fn remove(record: LayerRecord) {
 
 fn remove_folder(path: &Path) {
     if let Err(error) = remove_tree(path) {
-        tracing::warn!(path = %path.display(), %error, "Failed to remove a staged tree of action inputs; it still takes space in --cache_dir. Check it for mounts and immutable files, and delete it");
+        tracing::warn!(
+            id = "staged_tree_removal_failed", path = %path.display(), %error,
+            "Failed to remove a staged tree of action inputs; it still takes space in --cache_dir. Check it for mounts and immutable files, and delete it"
+        );
     }
 }

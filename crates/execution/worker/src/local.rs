@@ -379,7 +379,10 @@ impl<S: Stager, R: CommandRunner> Executor for LocalExecutor<S, R> {
                 tracing::info!(%operation, %action, reason, "Task failed because of what its action needs; the scheduler may retry it");
             }
             Outcome::Failed(reason) => {
-                tracing::warn!(%operation, %action, reason, "Task failed because of a fault on this worker; the scheduler may retry it. If this repeats, fix or stop this worker");
+                tracing::warn!(
+                    id = "worker_fault", %operation, %action, reason,
+                    "Task failed because of a fault on this worker; the scheduler may retry it. If this repeats, fix or stop this worker"
+                );
             }
         }
         outcome

@@ -113,7 +113,10 @@ impl NodeCoordinator {
                     return Err(Error::fault("cache the result", error));
                 }
                 Err(error) => {
-                    tracing::warn!(action = %submission.key.action, error = with_causes(&error), "Failed to cache the result; the client gets it, but the next build runs the action again. If this lasts, run `buildbuildbuild status`");
+                    tracing::warn!(
+                        id = "result_not_cached", action = %submission.key.action, error = with_causes(&error),
+                        "Failed to cache the result; the client gets it, but the next build runs the action again. If this lasts, run `buildbuildbuild status`"
+                    );
                 }
             }
         }

@@ -279,7 +279,10 @@ impl PreparedAction {
         mount_point: PathBuf,
     ) -> Result<FinishedCommand, Error> {
         let action = self.action_digest();
-        tracing::warn!(%action, %excess, "Killing an action that writes too much; unless it writes without end, raise --cache_size or free the disk");
+        tracing::warn!(
+            id = "action_writes_too_much", %action, %excess,
+            "Killing an action that writes too much; unless it writes without end, raise --cache_size or free the disk"
+        );
         // The sender is dropped once all processes of the action have exited.
         if tokio::time::timeout(SANDBOX_GRACE, all_exited).await.is_err() {
             return Err(Error::Late { phase: "killing the command", limit: SANDBOX_GRACE });

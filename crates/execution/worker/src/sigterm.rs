@@ -43,7 +43,10 @@ impl<E: Executor> Executor for RetryTerminated<E> {
         if !is_terminated(&outcome) || timeout(SIGNAL_SKEW, self.stop.requested()).await.is_err() {
             return outcome;
         }
-        tracing::warn!(%action, "An action got SIGTERM with the node and will run again. Under systemd, set KillMode=mixed");
+        tracing::warn!(
+            id = "action_got_sigterm", %action,
+            "An action got SIGTERM with the node and will run again. Under systemd, set KillMode=mixed"
+        );
         Outcome::terminated()
     }
 

@@ -426,7 +426,8 @@ async fn execute(executor: &dyn Executor, task: Task, channels: TaskChannels) {
     }
     if time::timeout(RELEASE_TIMEOUT, released.recv()).await.is_err() {
         tracing::warn!(
-            ?id,
+            id = "task_release_timed_out",
+            task = ?id,
             "Timed out waiting for a finished task to release its resources; reporting its end anyway. Look for processes in state D, and for a hanging disk or mount"
         );
     }

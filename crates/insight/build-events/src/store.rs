@@ -123,6 +123,7 @@ impl EventStore {
             if !self.is_unreachable.swap(true, Relaxed) {
                 let error = with_causes(&error);
                 tracing::warn!(
+                    id = "events_spooled",
                     error,
                     "Failed to write build events to the bucket; spooling them. Fix the bucket before the spool is full"
                 );

@@ -102,7 +102,10 @@ impl<S: RowSummary> Compactor<S> {
                 match self.pass_if_due(schedule).await {
                     Ok(()) => {}
                     Err(error @ Error::Damaged(_)) => {
-                        tracing::warn!(%error, "Failed to compact recorded rows; they stay in the journal. Restore the damaged file, or delete it and lose its rows");
+                        tracing::warn!(
+                            id = "compaction_failed", %error,
+                            "Failed to compact recorded rows; they stay in the journal. Restore the damaged file, or delete it and lose its rows"
+                        );
                     }
                     Err(error) => {
                         tracing::info!(%error, "Postponed the compaction of recorded rows");

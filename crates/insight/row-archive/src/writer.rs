@@ -112,6 +112,7 @@ impl RowWriter {
             if !matches!(timeout(SHUTDOWN_TIMEOUT, row_writer.flush()).await, Ok(Ok(()))) {
                 let rows = row_writer.queued_rows();
                 tracing::warn!(
+                    id = "rows_lost_at_exit",
                     rows,
                     "Failed to store recorded rows before the exit; pages will lack them"
                 );
@@ -123,7 +124,10 @@ impl RowWriter {
     pub async fn append(&self, rows: Vec<AnyRow>) {
         let row_writer = self.clone();
         if let Err(error) = blocking(move || row_writer.split(rows)).await {
-            tracing::error!(%error, "Failed to encode recorded rows; pages will lack them. Please report this bug");
+            tracing::error!(
+                id = "rows_encoding_failed", %error,
+                "Failed to encode recorded rows; pages will lack them. Please report this bug"
+            );
         }
     }
 
@@ -209,6 +213,7 @@ impl RowWriter {
         if queue.bytes + content.len() > self.0.max_queued_bytes {
             if !std::mem::replace(&mut queue.has_overflowed, true) {
                 tracing::warn!(
+                    id = "rows_dropped",
                     "Recorded rows arrive faster than they are stored; dropping new ones. Check the bucket; a larger --memory bridges a longer outage"
                 );
             }

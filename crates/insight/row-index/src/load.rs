@@ -306,7 +306,12 @@ impl PendingSummary {
         tables: &[RowTable],
         content: &[u8],
     ) -> Result<Self> {
-        let skip = |error| tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal; pages lack its rows. Delete it from insight/v1/journal to end this warning");
+        let skip = |error| {
+            tracing::warn!(
+                id = "segment_damaged", %segment, %error,
+                "Skipping a damaged segment of the journal; pages lack its rows. Delete it from insight/v1/journal to end this warning"
+            );
+        };
         let Ok(lines) = SegmentLines::decode(content).map_err(skip) else { return Ok(self) };
         for &table in tables {
             let mut keys = KeyCollector::new(table);
@@ -319,7 +324,10 @@ impl PendingSummary {
                 Err(error) => damage = Some(error),
             })?;
             if let Some(error) = damage {
-                tracing::warn!(%segment, %error, "Skipping rows of a damaged segment of the journal; it is never compacted. Delete it from insight/v1/journal, which also removes its other rows");
+                tracing::warn!(
+                    id = "segment_damaged", %segment, %error,
+                    "Skipping rows of a damaged segment of the journal; it is never compacted. Delete it from insight/v1/journal, which also removes its other rows"
+                );
             }
             self = self.add_batch(
                 db,

@@ -155,6 +155,7 @@ impl BatchSender {
         self.dropped.fetch_add(batch.len() as u64, Relaxed);
         if let Some(left_out) = self.failures.admit() {
             tracing::warn!(
+                id = "traces_dropped",
                 error,
                 left_out,
                 "Failed to send traces; they are dropped. Check --otlp_endpoint, --otlp_header and the collector, which must accept OTLP/HTTP with JSON, usually on port 4318"
@@ -171,6 +172,7 @@ impl BatchSender {
             && let Some(left_out) = self.rejections.admit()
         {
             tracing::warn!(
+                id = "traces_rejected",
                 rejected_spans = partial.rejected_spans,
                 reason = partial.message,
                 left_out,

@@ -24,6 +24,7 @@ pub(super) async fn watch(distrust: Arc<Distrust>, health: NodeHealth) {
         losses.extend(distrust.writers.take_losses());
         for loss in &losses {
             tracing::warn!(
+                id = "record_deleted",
                 loss,
                 "A stored record was deleted by another program; stop that lifecycle rule or clean-up job, and create lost tokens again"
             );

@@ -101,6 +101,7 @@ impl Webhook {
                 match outcome {
                     Ok(()) => outbox.record(message, unix_ms(wall_clock())),
                     Err(error) if !was_failing => tracing::warn!(
+                        id = "webhook_failed",
                         error,
                         "Failed to post a finding to --webhook; will retry. Check it with status --test_webhook"
                     ),

@@ -75,6 +75,7 @@ impl OriginClient {
         let tls = tls.map(|builder| Arc::new(builder.with_no_client_auth())).map_err(Arc::new);
         if let Err(error) = &tls {
             tracing::warn!(
+                id = "no_ca_certificates",
                 %error,
                 "Failed to load CA certificates; https fetches will fail. Install the system's \
                  certificates or set SSL_CERT_FILE, and restart"
@@ -107,6 +108,7 @@ impl OriginClient {
         let proxies = Proxies::for_downloads(variable);
         for why in proxies.errors() {
             tracing::warn!(
+                id = "proxy_invalid",
                 %why,
                 "Invalid proxy variable; fetches that need this proxy will fail. Correct it and \
                  restart"

@@ -183,6 +183,7 @@ impl<C> CredentialCache<C> {
             && self.valid_keys().is_some()
         {
             tracing::warn!(
+                id = "credentials_renewal_failed",
                 source = self.name,
                 error = with_causes(error),
                 "Failed to renew the bucket's credentials; using the previous ones until they expire, in at most five minutes. Fix the cause in `error`"

@@ -15,11 +15,17 @@ impl Format1 {
     /// next reader tries again.
     pub(super) async fn quarantine(&self, key: &Path, damage: &Damage, meta: &ObjectMeta) {
         add(&self.store.counters.damaged, 1);
-        tracing::warn!(%key, %damage, size_bytes = meta.size, "Bucket object is damaged; moving it to quarantine. If this repeats, look for a program that changes objects in the bucket");
+        tracing::warn!(
+            id = "object_damaged", %key, %damage, size_bytes = meta.size,
+            "Bucket object is damaged; moving it to quarantine. If this repeats, look for a program that changes objects in the bucket"
+        );
         match self.move_to_quarantine(key, meta).await {
             Ok(()) | Err(Failure::Missing) => {}
             Err(error) => {
-                tracing::warn!(%key, %error, "Failed to quarantine a damaged object; it stays in place, and its reads fail. Grant s3:DeleteObject, or delete the object");
+                tracing::warn!(
+                    id = "quarantine_failed", %key, %error,
+                    "Failed to quarantine a damaged object; it stays in place, and its reads fail. Grant s3:DeleteObject, or delete the object"
+                );
             }
         }
     }
@@ -28,7 +34,10 @@ impl Format1 {
         let quarantine_key = self.keys.quarantine_key(key);
         // The copy is only for diagnosis. The object must be deleted even without one.
         if let Err(error) = self.store.copy(key, &quarantine_key).await {
-            tracing::warn!(%key, %error, "Failed to copy a damaged object to quarantine; deleting it anyway. Check that the node may write below meta/quarantine");
+            tracing::warn!(
+                id = "quarantine_failed", %key, %error,
+                "Failed to copy a damaged object to quarantine; deleting it anyway. Check that the node may write below meta/quarantine"
+            );
         }
         // Every attempt checks the object first. After a lost answer, a client may have uploaded it
         // again.

@@ -168,7 +168,10 @@ impl BlobObject {
                 return Ok(());
             }
             DamageAction::GiveUp => {
-                tracing::warn!(key = %self.key, %damage, "Bytes from the bucket were corrupted differently on each read; giving up. Check the network, any proxy before the bucket, and this node's memory");
+                tracing::warn!(
+                    id = "bucket_reads_corrupt", key = %self.key, %damage,
+                    "Bytes from the bucket were corrupted differently on each read; giving up. Check the network, any proxy before the bucket, and this node's memory"
+                );
             }
             DamageAction::Quarantine => self.bucket.quarantine(&self.key, damage, meta).await,
         }

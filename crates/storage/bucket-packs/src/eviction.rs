@@ -67,6 +67,7 @@ impl Eviction {
         let Self { evicted_bytes, used_bytes, limit_bytes, .. } = *self;
         if self.deserves_warning() {
             tracing::warn!(
+                id = "large_eviction",
                 evicted_bytes,
                 used_bytes,
                 limit_bytes,

@@ -242,7 +242,10 @@ impl ItemStore {
         if let Err(error) =
             self.writer.append(vec![self.tombstone_for_damaged(entry, problem).into()]).await
         {
-            tracing::warn!(%error, "Failed to remove a damaged item from the index; its next reader tries again. If this lasts, run `buildbuildbuild status`");
+            tracing::warn!(
+                id = "item_removal_failed", %error,
+                "Failed to remove a damaged item from the index; its next reader tries again. If this lasts, run `buildbuildbuild status`"
+            );
         }
     }
 
@@ -250,7 +253,10 @@ impl ItemStore {
     pub(super) fn tombstone_for_damaged(&self, entry: Entry, problem: &str) -> Entry {
         add(&self.context.store.counters.damaged, 1);
         let pack = entry.value.location().map(|at| self.context.names.pack(at.pack).to_string());
-        tracing::warn!(pack, kind = ?entry.kind, size_bytes = entry.size_bytes, problem, "An item in the bucket is damaged; removing it from the index. If this repeats, look for a program that changes objects in the bucket");
+        tracing::warn!(
+            id = "item_damaged", pack, kind = ?entry.kind, size_bytes = entry.size_bytes, problem,
+            "An item in the bucket is damaged; removing it from the index. If this repeats, look for a program that changes objects in the bucket"
+        );
         Entry { last_used: self.context.now_s(), ..entry.moved_to(Value::Deleted) }
     }
 }

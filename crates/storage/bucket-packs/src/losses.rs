@@ -56,6 +56,7 @@ impl Index {
     pub(super) fn log_loss(&self, what: String) {
         add(&self.context.store.counters.damaged, 1);
         tracing::warn!(
+            id = "objects_lost",
             what,
             "The bucket has lost objects; what they held counts as missing. Unless that was intended, look for a lifecycle rule or a clean-up job"
         );

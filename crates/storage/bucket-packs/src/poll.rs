@@ -106,7 +106,10 @@ impl Index {
     fn skip_damaged(&self, id: PackId, problem: &str) {
         add(&self.context.store.counters.damaged, 1);
         let key = self.context.names.pack(id);
-        tracing::warn!(%key, problem, "A pack in the bucket is unreadable; its blobs and results count as missing. If this repeats, look for a program that changes objects in the bucket");
+        tracing::warn!(
+            id = "pack_unreadable", %key, problem,
+            "A pack in the bucket is unreadable; its blobs and results count as missing. If this repeats, look for a program that changes objects in the bucket"
+        );
         self.add(id, Vec::new());
     }
 }

@@ -100,7 +100,10 @@ async fn delete_until_writable(items: &ItemStore) -> PackSet {
                 due = Instant::now() + STEPS[step].pause_before;
             }
             Err(error) => {
-                tracing::warn!(%error, "Failed to make space in the full bucket; will retry. Check the bucket and its permissions");
+                tracing::warn!(
+                    id = "making_space_failed", %error,
+                    "Failed to make space in the full bucket; will retry. Check the bucket and its permissions"
+                );
                 due = Instant::now() + STEPS[1].pause_before;
             }
         }
@@ -157,6 +160,7 @@ async fn take_step(
         |packs: &[PackId]| packs.iter().map(|id| inventory.packs[id].size_bytes).sum::<u64>();
     if !evicted.is_empty() {
         tracing::warn!(
+            id = "packs_evicted",
             evicted_bytes = bytes(&evicted),
             stored_bytes = inventory.packs.values().map(|pack| pack.size_bytes).sum::<u64>(),
             "The bucket is full; deleting the least recently used packs. Set --bucket_size at least a day's writes below the quota"

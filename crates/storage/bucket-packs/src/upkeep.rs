@@ -239,7 +239,10 @@ pub(super) async fn back_off_after_failure(
         // A lost page and a full bucket have reports of their own.
         Err(Failure::Conflict | Failure::Missing | Failure::Full(_)) => {}
         Err(error) => {
-            tracing::warn!(%error, "Failed to {work}; will retry. If this lasts, check the bucket and its permissions");
+            tracing::warn!(
+                id = "bucket_upkeep_failed", %error,
+                "Failed to {work}; will retry. If this lasts, check the bucket and its permissions"
+            );
         }
     }
     time::sleep(RETRY.jittered(*failures)).await;

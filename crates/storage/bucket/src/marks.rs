@@ -145,7 +145,10 @@ impl Bucket {
                 }
                 sleep(RENEW_EVERY).await;
                 if let Err(error) = self.write_mark(mark).await {
-                    tracing::warn!(%error, "Failed to renew this node's mark in the bucket; will retry. Check access to meta/nodes, or new peers cannot admit this node");
+                    tracing::warn!(
+                        id = "mark_renewal_failed", %error,
+                        "Failed to renew this node's mark in the bucket; will retry. Check access to meta/nodes, or new peers cannot admit this node"
+                    );
                 }
             }
         };

@@ -89,6 +89,7 @@ impl Bucket {
             }
             if kind.is_hazard() {
                 tracing::warn!(
+                    id = "harmful_bucket_setting",
                     what,
                     consequence,
                     remedy,

@@ -42,6 +42,7 @@ pub(super) fn free_space_for_start(layout: &Layout) {
     }
     if freed_bytes > 0 {
         tracing::warn!(
+            id = "file_system_full",
             freed_bytes,
             "The file system is full; evicted blobs in order to start. Free space or lower --cache_size"
         );

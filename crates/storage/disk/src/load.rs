@@ -89,6 +89,7 @@ impl Disk {
             Ok(false) => Loading::Interrupted,
             Err(error) => {
                 tracing::warn!(
+                    id = "snapshot_unreadable",
                     ?error,
                     "Failed to load the index snapshot; scanning all files. If this happens at every start, check the disk"
                 );

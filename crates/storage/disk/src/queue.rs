@@ -59,7 +59,10 @@ impl DiskQueue {
             match restored {
                 Ok(()) => return Ok(Some(Box::new(self.pin(instance, *digest).await?))),
                 Err(error) => {
-                    tracing::warn!(%digest, %error, "Failed to restore a pending write-back to the local cache; it stays queued for upload");
+                    tracing::warn!(
+                        id = "pending_write_not_restored", %digest, %error,
+                        "Failed to restore a pending write-back to the local cache; it stays queued for upload"
+                    );
                 }
             }
         }
@@ -70,7 +73,10 @@ impl DiskQueue {
         match self.disk.reserve_file(size_bytes).await {
             Ok(reservation) => Ok(Some(Box::new(reservation))),
             Err(error) => {
-                tracing::warn!(%digest, %error, "A pending write-back does not fit in --cache_size; disk use may exceed the limit until it is uploaded. Keep space free until then");
+                tracing::warn!(
+                    id = "pending_write_too_large", %digest, %error,
+                    "A pending write-back does not fit in --cache_size; disk use may exceed the limit until it is uploaded. Keep space free until then"
+                );
                 Ok(None)
             }
         }

@@ -31,7 +31,10 @@ impl Disk {
         let disk = Arc::clone(&self);
         let emptied = blocking_io("emptying the trash", move || state::empty_trash(&disk.layout));
         if let Err(error) = emptied.await {
-            tracing::warn!(%error, "Failed to delete temporary files of the previous run; they still take space in --cache_dir. Correct their owner, and restart the node");
+            tracing::warn!(
+                id = "temporary_files_kept", %error,
+                "Failed to delete temporary files of the previous run; they still take space in --cache_dir. Correct their owner, and restart the node"
+            );
         }
         match self.scan(opened_at, &stop).await {
             Ok(true) => {
@@ -45,7 +48,10 @@ impl Disk {
             }
             Ok(false) => return,
             Err(error) => {
-                tracing::error!(%error, "Failed to scan the disk store; index misses are checked on disk, and disk use may exceed --cache_size. Fix the cause and restart the node");
+                tracing::error!(
+                    id = "disk_scan_failed", %error,
+                    "Failed to scan the disk store; index misses are checked on disk, and disk use may exceed --cache_size. Fix the cause and restart the node"
+                );
             }
         }
         self.scrub(&stop).await;
@@ -123,7 +129,10 @@ impl Disk {
             // Removed with the last entry of its instance.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) if is_absent(&error) => {
-                tracing::warn!(path = %path.display(), "Ignoring a file where the disk store expects a folder; that folder's blobs cannot be stored. Delete the file");
+                tracing::warn!(
+                    id = "foreign_file", path = %path.display(),
+                    "Ignoring a file where the disk store expects a folder; that folder's blobs cannot be stored. Delete the file"
+                );
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -149,7 +158,10 @@ impl Disk {
                     }
                 }
                 None => {
-                    tracing::warn!(path = %entry.path().display(), "Ignoring an unrecognized file in the disk store; it is never evicted. Delete it");
+                    tracing::warn!(
+                        id = "foreign_file", path = %entry.path().display(),
+                        "Ignoring an unrecognized file in the disk store; it is never evicted. Delete it"
+                    );
                 }
             }
         }

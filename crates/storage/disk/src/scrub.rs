@@ -45,7 +45,10 @@ impl Disk {
                     let pause = match self.scrub_slot(slot, unverified_only).await {
                         Ok(bytes) => Duration::from_secs_f64(bytes as f64 / speed as f64),
                         Err(error) => {
-                            tracing::warn!(%error, "Failed to scrub a file; the next pass tries again. If this repeats, check the disk and the permissions of --cache_dir");
+                            tracing::warn!(
+                                id = "scrub_failed", %error,
+                                "Failed to scrub a file; the next pass tries again. If this repeats, check the disk and the permissions of --cache_dir"
+                            );
                             has_checked_all = false;
                             Duration::from_secs(1)
                         }

@@ -76,7 +76,10 @@ impl Snapshot {
             Ok(snapshot) => Some(snapshot),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "Failed to open the index snapshot; scanning all files. If this happens at every start, check the disk");
+                tracing::warn!(
+                    id = "snapshot_unreadable", path = %path.display(), %error,
+                    "Failed to open the index snapshot; scanning all files. If this happens at every start, check the disk"
+                );
                 None
             }
         }
@@ -222,7 +225,10 @@ impl Disk {
             match written.await {
                 Ok(()) => written_at = now,
                 Err(error) => {
-                    tracing::warn!(%error, "Failed to write the index snapshot; a crash would lose recent LRU order. Check the free space and the permissions of --cache_dir");
+                    tracing::warn!(
+                        id = "snapshot_write_failed", %error,
+                        "Failed to write the index snapshot; a crash would lose recent LRU order. Check the free space and the permissions of --cache_dir"
+                    );
                 }
             }
         }

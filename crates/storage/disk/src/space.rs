@@ -257,7 +257,10 @@ impl Disk {
         let removed = if was_stored_again { Ok(()) } else { fs::remove_file(&path) };
         match removed {
             Err(error) if !is_absent(&error) => {
-                tracing::error!(path = %path.display(), %error, "Failed to delete an evicted file; it still takes space. Check that --cache_dir is writable, and then restart the node");
+                tracing::error!(
+                    id = "eviction_failed", path = %path.display(), %error,
+                    "Failed to delete an evicted file; it still takes space. Check that --cache_dir is writable, and then restart the node"
+                );
             }
             _ => {}
         }
@@ -269,6 +272,7 @@ impl Disk {
         // A panic in another component's callback must not stop eviction.
         if panic::catch_unwind(AssertUnwindSafe(on_evict)).is_err() {
             tracing::error!(
+                id = "removal_panicked",
                 bytes,
                 "The callback that removes an evicted staged tree or log panicked; its files may still take space. Please report this bug, and restart the node to free it"
             );
@@ -291,7 +295,10 @@ impl Disk {
                 Ok(Evicted::Partial) => self.eviction_wanted.notify_one(),
                 Ok(Evicted::Enough | Evicted::Nothing) => {}
                 Err(error) => {
-                    tracing::error!(%error, "Background eviction failed; later writes start it again. If this repeats, check the disk of --cache_dir");
+                    tracing::error!(
+                        id = "eviction_failed", %error,
+                        "Background eviction failed; later writes start it again. If this repeats, check the disk of --cache_dir"
+                    );
                 }
             }
         }

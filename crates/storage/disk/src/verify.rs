@@ -179,7 +179,10 @@ impl Disk {
         seen: Option<&fs::Metadata>,
         error: &io::Error,
     ) {
-        tracing::warn!(path = %self.path(key).display(), %error, "Failed to read a stored file; dropping it from the local cache. Check the kernel log, and replace the disk if this repeats");
+        tracing::warn!(
+            id = "file_unreadable", path = %self.path(key).display(), %error,
+            "Failed to read a stored file; dropping it from the local cache. Check the kernel log, and replace the disk if this repeats"
+        );
         self.drop_damaged(key, seen);
     }
 
@@ -207,10 +210,16 @@ impl Disk {
         };
         match removed {
             Ok(()) => {
-                tracing::warn!(path = %path.display(), "Deleted a damaged file; if this repeats, check the disk of --cache_dir, and that no other program changes its files");
+                tracing::warn!(
+                    id = "file_damaged", path = %path.display(),
+                    "Deleted a damaged file; if this repeats, check the disk of --cache_dir, and that no other program changes its files"
+                );
             }
             Err(error) => {
-                tracing::error!(path = %path.display(), %error, "Failed to delete a damaged file; stop the node, repair the file system or the permissions of --cache_dir, and delete the file");
+                tracing::error!(
+                    id = "damaged_file_kept", path = %path.display(), %error,
+                    "Failed to delete a damaged file; stop the node, repair the file system or the permissions of --cache_dir, and delete the file"
+                );
                 // The file looks intact from outside, so neither this process nor the next may go
                 // by its metadata. Reporting a lost write makes this process hash unverified files.
                 self.write_out_failed(&error);

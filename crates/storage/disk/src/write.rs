@@ -207,7 +207,10 @@ impl Disk {
         {
             return Err(self.report_full(size_bytes));
         }
-        tracing::warn!(%error, "File system filled up below --cache_size; evicted more entries. Free space or lower --cache_size");
+        tracing::warn!(
+            id = "file_system_full", %error,
+            "File system filled up below --cache_size; evicted more entries. Free space or lower --cache_size"
+        );
         Ok(())
     }
 

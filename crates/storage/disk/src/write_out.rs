@@ -186,7 +186,10 @@ impl Disk {
                 () = due => {}
             }
             if let Err(error) = self.sync().await {
-                tracing::error!(%error, "Failed to sync the disk store; a power loss could lose recent writes. Check the disk of --cache_dir");
+                tracing::error!(
+                    id = "disk_sync_failed", %error,
+                    "Failed to sync the disk store; a power loss could lose recent writes. Check the disk of --cache_dir"
+                );
             }
         }
     }
@@ -232,7 +235,7 @@ impl Disk {
         }
         drop(state);
         self.report_failing(error);
-        tracing::error!(dir = %self.dir().display(), %error, blobs,
+        tracing::error!(id = "device_write_failed", dir = %self.dir().display(), %error, blobs,
             "The file system failed to write to its device; recent blobs are hashed again before use. Check the kernel log");
     }
 

@@ -228,7 +228,10 @@ impl LocalLogs {
         while stop.until_requested(ticks.tick()).await.is_some() {
             for (log, live) in self.abandoned() {
                 if let Err(error) = self.finish(&log, &live).await {
-                    tracing::warn!(%log, %error, "Failed to store an abandoned log; will retry. Check the bucket, or the disk without one");
+                    tracing::warn!(
+                        id = "log_store_failed", %log, %error,
+                        "Failed to store an abandoned log; will retry. Check the bucket, or the disk without one"
+                    );
                 }
             }
             self.flush().await;
@@ -265,7 +268,7 @@ impl LocalLogs {
             if let Err(error) = &outcome
                 && !is_failing
             {
-                tracing::warn!(%error, "Failed to write the log journal; a crash would lose the output of running \
+                tracing::warn!(id = "log_journal_write_failed", %error, "Failed to write the log journal; a crash would lose the output of running \
                  actions. Check the bucket, or the disk without one");
             }
             is_failing = outcome.is_err();

@@ -64,7 +64,10 @@ impl LogIndex {
     pub(super) fn enqueue(&self, log: &LogResource, digest: Digest) -> bool {
         let mut pending = lock(&self.pending);
         if pending.count >= MAX_PENDING {
-            tracing::warn!(%log, "Log index queue is full; this log will only be readable for a short time. Check the bucket, or the disk without one");
+            tracing::warn!(
+                id = "log_index_full", %log,
+                "Log index queue is full; this log will only be readable for a short time. Check the bucket, or the disk without one"
+            );
             return false;
         }
         pending.add(group(log), &[(log.id, digest)]);
@@ -83,7 +86,10 @@ impl LogIndex {
                         flushed.extend(named.map(|(instance, id)| LogResource { instance, id }));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "Failed to write the index of finished logs; will retry. Check the bucket, or the disk without one");
+                        tracing::warn!(
+                            id = "log_index_write_failed", %error,
+                            "Failed to write the index of finished logs; will retry. Check the bucket, or the disk without one"
+                        );
                         lock(&self.pending).add(group.clone(), page_logs);
                     }
                 }

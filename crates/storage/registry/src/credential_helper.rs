@@ -108,7 +108,10 @@ impl CredentialHelpers {
         let credentials = outcome.unwrap_or_else(|what| {
             let error = format!("{} {what}", query.program());
             if !last.as_ref().is_some_and(|last| last.has_failed) {
-                tracing::warn!(server = query.server, error, "Failed to get a login from a credential helper; using its last login, the one in auths, or none. Check that the helper is installed, and run it as the node's user to see its output");
+                tracing::warn!(
+                    id = "credential_helper_failed", server = query.server, error,
+                    "Failed to get a login from a credential helper; using its last login, the one in auths, or none. Check that the helper is installed, and run it as the node's user to see its output"
+                );
             }
             match last.map(|last| last.credentials) {
                 Some(login @ CredentialsSource::Operator(_)) => login,

@@ -104,7 +104,10 @@ impl DockerConfig {
     /// Logs the parts of the file that are ignored, each with its remedy.
     pub(crate) fn log_warnings(&self) {
         for what in &lock(&self.0.state).auths.warnings {
-            tracing::warn!(path = %self.0.path.display(), what, "Ignoring a part of --registry_config");
+            tracing::warn!(
+                id = "registry_config_ignored", path = %self.0.path.display(), what,
+                "Ignoring a part of --registry_config"
+            );
         }
     }
 
@@ -132,7 +135,10 @@ impl DockerConfig {
             Err(_) if was_broken => {}
             Err(error) => {
                 let error = with_causes(&error);
-                tracing::warn!(%path, error, "Failed to reload --registry_config; using the previous logins. Fix the file");
+                tracing::warn!(
+                    id = "registry_config_reload_failed", %path, error,
+                    "Failed to reload --registry_config; using the previous logins. Fix the file"
+                );
             }
         }
     }

@@ -157,7 +157,10 @@ impl RegistryClient {
                 outcome => return outcome.map(Some),
             };
             if matches!(failure, RegistryError::Unavailable(..)) && !self.is_demoted(mirror) {
-                tracing::warn!(%failure, "Registry mirror is unavailable; preferring the registry for a minute. Check the mirror");
+                tracing::warn!(
+                    id = "mirror_unavailable", %failure,
+                    "Registry mirror is unavailable; preferring the registry for a minute. Check the mirror"
+                );
                 lock(&self.mirror_outages).insert(mirror.server.clone(), Instant::now());
             } else {
                 tracing::debug!(%failure, "Registry mirror failed");

@@ -245,7 +245,10 @@ impl Resolver {
             };
             if let Err(error) = written {
                 let error = with_causes(&error);
-                tracing::warn!(image = %lookup.reference, error, "Failed to update an image's record; its registry will be asked again. Check the bucket or the disk");
+                tracing::warn!(
+                    id = "image_record_failed", image = %lookup.reference, error,
+                    "Failed to update an image's record; its registry will be asked again. Check the bucket or the disk"
+                );
             }
             outcome.map_err(Arc::new)
         })
@@ -275,7 +278,10 @@ impl Resolver {
     fn record_outage(&self, lookup: &Lookup, why: String) {
         let mut outages = lock(&self.outages);
         if outages.get(&lookup.key).is_none() {
-            tracing::warn!(image = %lookup.reference, why, "Failed to confirm a tag; using the image that it last named, for up to a day. Check the registry, or name the image by its digest");
+            tracing::warn!(
+                id = "tag_unconfirmed", image = %lookup.reference, why,
+                "Failed to confirm a tag; using the image that it last named, for up to a day. Check the registry, or name the image by its digest"
+            );
         }
         outages.insert(lookup.key.clone(), (Instant::now(), why));
     }

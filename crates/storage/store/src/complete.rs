@@ -59,7 +59,10 @@ impl<T: ?Sized> Complete<T> {
             }
             // A result with invalid messages can never be served, so treat it as a miss.
             Err(Error::Unreadable { digest, what }) => {
-                tracing::warn!(%action, %digest, what, "Result is unreadable; reporting a miss. If this repeats, find the client that uploads such results");
+                tracing::warn!(
+                    id = "result_unreadable", %action, %digest, what,
+                    "Result is unreadable; reporting a miss. If this repeats, find the client that uploads such results"
+                );
                 Ok(false)
             }
             Err(error) => Err(error),

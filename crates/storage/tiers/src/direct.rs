@@ -18,7 +18,10 @@ pub(crate) async fn read_local(
         Ok(blob) => Some(with_fallback(blob, backing_store, digest)),
         Err(Error::Missing(_)) => None,
         Err(error) => {
-            tracing::warn!(%digest, %error, "Failed to read from the local cache; using the backing store. If this repeats, check the disk of --cache_dir");
+            tracing::warn!(
+                id = "local_read_failed", %digest, %error,
+                "Failed to read from the local cache; using the backing store. If this repeats, check the disk of --cache_dir"
+            );
             None
         }
     }
@@ -66,7 +69,10 @@ pub(crate) async fn read_direct(
 /// and not the client's.
 pub(crate) fn mismatch_as_damage(error: Error, backing: &dyn Cas) -> Error {
     let Error::Mismatch { expected: digest, found } = error else { return error };
-    tracing::warn!(%digest, found, %backing, "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE. If this repeats for one digest, run `buildbuildbuild bucket check`; for many, check the network and the nodes' memory");
+    tracing::warn!(
+        id = "bucket_blob_damaged", %digest, found, %backing,
+        "Blob from the backing store does not match its digest; the read fails with UNAVAILABLE. If this repeats for one digest, run `buildbuildbuild bucket check`; for many, check the network and the nodes' memory"
+    );
     let source = io::Error::new(io::ErrorKind::InvalidData, format!("found {found}"));
     Error::unavailable(format!("reading {digest}: it is damaged"), source)
 }

@@ -327,7 +327,10 @@ async fn log_local_failure(digest: Digest, write: impl Future<Output = Result<()
     match &cached {
         Ok(()) => {}
         Err(error @ Error::Unavailable { .. }) => {
-            tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir");
+            tracing::warn!(
+                id = "local_write_failed", %digest, %error,
+                "Failed to store a blob in the local cache; check the disk of --cache_dir"
+            );
         }
         // The cache is full, or the input is bad, which the backing store also reports.
         Err(error) => tracing::debug!(%digest, %error, "Blob not stored in the local cache"),

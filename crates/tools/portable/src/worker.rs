@@ -124,7 +124,10 @@ fn settings(name: &str, disk: &Arc<Disk>) -> anyhow::Result<Settings> {
         "cannot create the worker's folder (--cache_dir); check its permissions and free space",
     )?;
     if let Err(error) = stop_inheritance(&folder) {
-        tracing::warn!(path = %folder.display(), %error, "Failed to reset the group and default ACL of the worker's folder; they may show in outputs. Make the worker's user its owner, or use another file system");
+        tracing::warn!(
+            id = "folder_group_kept", path = %folder.display(), %error,
+            "Failed to reset the group and default ACL of the worker's folder; they may show in outputs. Make the worker's user its owner, or use another file system"
+        );
     }
     // Has the disk store recreate the folder if another program deletes it.
     disk.keep_folder(&folder, stop_inheritance)

@@ -26,6 +26,7 @@ impl ListRules for EntryRules {
         let entry = serde_json::from_slice(bytes).ok();
         if entry.is_none() {
             tracing::warn!(
+                id = "token_object_unreadable",
                 name,
                 "An object among the stored tokens is unreadable; ignoring it. Upgrade this node if a later release wrote it; otherwise delete it from access/v1/ and repeat the command that made it"
             );

@@ -125,7 +125,10 @@ impl Admission {
             Err(IntroduceError::Unreachable(error)) => node.record_failure(id, &*error, now),
             Err(IntroduceError::Refused(reason)) => {
                 if !node.is_failure_logged || node.properties.is_some() {
-                    tracing::error!(node = %id, port = %id.port, %reason, "Refused a node that does not belong to this cluster; remove the reason, or give the node another --cluster_name");
+                    tracing::error!(
+                        id = "foreign_node", node = %id, port = %id.port, %reason,
+                        "Refused a node that does not belong to this cluster; remove the reason, or give the node another --cluster_name"
+                    );
                 }
                 node.is_failure_logged = true;
                 node.properties = None;
@@ -265,6 +268,7 @@ impl LiveNode {
         if !self.is_failure_logged {
             self.is_failure_logged = true;
             tracing::warn!(
+                id = "node_not_admitted",
                 node = %id, port = %id.port, error,
                 "Node not admitted: it gossips, but its port gave no answer for {grace_period:?}. \
                  Check its --listen, that firewalls allow TCP to it, and that no proxy terminates TLS",

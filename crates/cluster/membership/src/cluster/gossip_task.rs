@@ -145,6 +145,9 @@ impl<E: PacketCipher> GossipTask<E> {
 }
 
 async fn pause_after(error: &io::Error) {
-    tracing::warn!(%error, "Failed to receive gossip; retrying. If this repeats, check the network interface");
+    tracing::warn!(
+        id = "gossip_receive_failed", %error,
+        "Failed to receive gossip; retrying. If this repeats, check the network interface"
+    );
     time::sleep(RECEIVE_PAUSE).await;
 }

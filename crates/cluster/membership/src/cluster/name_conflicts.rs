@@ -40,12 +40,14 @@ impl NameConflicts {
         // Ids of the same name are ordered by the time at which the node started or rejoined.
         if other > me {
             tracing::error!(
+                id = "name_taken",
                 name = %me.name, rival = %other.gossip,
                 "Another node has this node's name and started later: the cluster counts it as the member and leaves \
                  this one out. Give each node its own --node_name, or stop one of them",
             );
         } else {
             tracing::warn!(
+                id = "name_disputed",
                 name = %me.name, rival = %other.gossip,
                 "Another node has this node's name and started earlier: the cluster leaves it out. Give each node its \
                  own --node_name, or stop one of them",

@@ -238,7 +238,10 @@ impl BucketDiscovery {
             Ok(opened) => opened,
             Err(refusal) => {
                 if state.refusal_warning.admit().is_some() {
-                    tracing::warn!(%key, "Refused a member list entry in the bucket: it {refusal}");
+                    tracing::warn!(
+                        id = "member_entry_refused", %key,
+                        "Refused a member list entry in the bucket: it {refusal}"
+                    );
                 }
                 return;
             }
@@ -261,6 +264,7 @@ impl Discovery for BucketDiscovery {
     async fn run(&self, context: DiscoveryContext) {
         if context.me().gossip.ip().is_unspecified() {
             tracing::warn!(
+                id = "no_advertised_address",
                 "This node advertises no address; other nodes cannot discover it through the bucket. Set --advertise_host"
             );
         }
@@ -298,7 +302,10 @@ fn report(outcome: Result<(), RequestError>, throttle: &Throttle, action: &str) 
         Ok(()) if throttle.clear() => tracing::info!("Able to {action} again"),
         Ok(()) => {}
         Err(error) if throttle.admit().is_some() => {
-            tracing::warn!(%error, "Failed to {action}; will retry. Check access to --autojoin_s3, or new nodes may not find the cluster");
+            tracing::warn!(
+                id = "member_list_failed", %error,
+                "Failed to {action}; will retry. Check access to --autojoin_s3, or new nodes may not find the cluster"
+            );
         }
         Err(error) => tracing::debug!(%error, "Still cannot {action}"),
     }

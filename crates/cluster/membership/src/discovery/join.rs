@@ -100,7 +100,10 @@ impl JoinList {
             }
             Err(error) => {
                 if throttle.admit().is_some() {
-                    tracing::warn!(%host, %error, "Cannot resolve a --join host; will retry. Check the name, unless it is a headless service that has no pod yet");
+                    tracing::warn!(
+                        id = "join_host_unresolved", %host, %error,
+                        "Cannot resolve a --join host; will retry. Check the name, unless it is a headless service that has no pod yet"
+                    );
                 }
                 Vec::new()
             }
@@ -129,6 +132,7 @@ impl Discovery for JoinList {
             if warning.is_due(has_candidates && context.view().is_alone()) {
                 let me = context.me().gossip;
                 tracing::warn!(
+                    id = "node_alone",
                     "This node is alone: no host of the {self} has admitted it. Check that they \
                      run, that UDP reaches them and {me} (--advertise_host), and that all have \
                      the same --cluster_name and --secret_key. Their logs report key mismatches"

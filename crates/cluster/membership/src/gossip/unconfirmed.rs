@@ -118,6 +118,7 @@ impl UnconfirmedPeers {
             if let Some(source) = peer.advertised_by.filter(|_| !stays && may_warn) {
                 *last_warning = Some(now);
                 tracing::warn!(
+                    id = "node_does_not_answer",
                     %address, %source,
                     "A node sends gossip but does not answer at its advertised address, so it cannot join. \
                      Check its --advertise_host and --advertise_port, and whether a firewall drops UDP",

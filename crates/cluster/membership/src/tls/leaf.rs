@@ -84,7 +84,10 @@ impl LeafResolver {
                 // The old certificate may be valid for half a day more. After that, peers refuse it
                 // and log that it has expired.
                 Err(error) => {
-                    tracing::warn!(%error, "Failed to renew the node certificate; using the previous one. Check the clock; if this repeats, restart the node and report this bug");
+                    tracing::warn!(
+                        id = "node_certificate_renewal_failed", %error,
+                        "Failed to renew the node certificate; using the previous one. Check the clock; if this repeats, restart the node and report this bug"
+                    );
                 }
             }
         }

@@ -27,7 +27,10 @@ pub(super) async fn verified(
     match verify_read(blob, digest, options).await {
         Ok(blob) => PeerRead::Found(blob),
         Err(error) => {
-            tracing::warn!(%peer, %digest, %error, "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory");
+            tracing::warn!(
+                id = "peer_blob_damaged", %peer, %digest, %error,
+                "Blob from a peer does not match its digest; using another source. Check the peer's disk and memory"
+            );
             PeerRead::Failed
         }
     }

@@ -85,7 +85,10 @@ pub(super) async fn decode_batches<W: StreamItem>(
         let batch = match W::from_message(message) {
             Ok(batch) => batch,
             Err(malformed) => {
-                tracing::warn!(error = %malformed, "Malformed message from a peer; closing the stream. Check that all nodes run the same version; if they do, please report this bug");
+                tracing::warn!(
+                    id = "peer_message_malformed", error = %malformed,
+                    "Malformed message from a peer; closing the stream. Check that all nodes run the same version; if they do, please report this bug"
+                );
                 return;
             }
         };

@@ -83,7 +83,10 @@ impl SchedulerTerms {
                     return;
                 },
                 cause = failure(term.as_ref()) => {
-                    tracing::error!(story = cause, "The scheduler failed; starting a new one. Please report this bug");
+                    tracing::error!(
+                        id = "scheduler_failed", story = cause,
+                        "The scheduler failed; starting a new one. Please report this bug"
+                    );
                     self.end().await;
                     time::sleep(RESTART_DELAY).await;
                 }

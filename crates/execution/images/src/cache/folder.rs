@@ -89,7 +89,10 @@ impl ImageFolder {
     /// Removes the folder, and logs a failure.
     pub(super) fn remove(&self) {
         if let Err(error) = self.remove_marker().and_then(|()| bbb_sandbox::remove_tree(&self.0)) {
-            tracing::warn!(path = %self.0.display(), %error, "Failed to remove an unpacked image; it still takes space in --cache_dir. Check the disk; a restart tries again");
+            tracing::warn!(
+                id = "image_removal_failed", path = %self.0.display(), %error,
+                "Failed to remove an unpacked image; it still takes space in --cache_dir. Check the disk; a restart tries again"
+            );
         }
     }
 

@@ -115,7 +115,10 @@ impl UnpackedImages {
         let pinned = {
             let mut table = lock(&self.table);
             if let Err(error) = synced {
-                tracing::warn!(manifest = %unpacked.manifest(), %error, "Failed to sync an unpacked image; its next action unpacks it again. Check the disk of --cache_dir");
+                tracing::warn!(
+                    id = "image_sync_failed", manifest = %unpacked.manifest(), %error,
+                    "Failed to sync an unpacked image; its next action unpacks it again. Check the disk of --cache_dir"
+                );
                 return self.discard(&mut table, &unpacked);
             }
             self.pin(&mut table, unpacked.manifest())
@@ -128,7 +131,10 @@ impl UnpackedImages {
         let entries = unpacked.entry_count();
         let write = move || pinned.unpacked().folder().write_marker(pinned.bytes(), entries);
         if let Err(error) = blocking(write).await.flatten() {
-            tracing::warn!(manifest = %unpacked.manifest(), %error, "Failed to mark an unpacked image as complete; it is unpacked again after a restart. Check the disk of --cache_dir");
+            tracing::warn!(
+                id = "image_mark_failed", manifest = %unpacked.manifest(), %error,
+                "Failed to mark an unpacked image as complete; it is unpacked again after a restart. Check the disk of --cache_dir"
+            );
         }
     }
 
@@ -174,7 +180,10 @@ impl ImageTable {
 /// Removes a folder on a blocking thread.
 pub(super) async fn remove(folder: ImageFolder) {
     if let Err(error) = blocking(move || folder.remove()).await {
-        tracing::error!(%error, "Removal of an unpacked image did not finish; it still takes space in --cache_dir. Check the disk; a restart tries again");
+        tracing::error!(
+            id = "image_removal_failed", %error,
+            "Removal of an unpacked image did not finish; it still takes space in --cache_dir. Check the disk; a restart tries again"
+        );
     }
 }
 

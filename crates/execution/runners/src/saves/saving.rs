@@ -86,6 +86,7 @@ impl Call {
             if let Err(Err(error)) = sender.send(storing.await) {
                 let error = error.cause();
                 tracing::warn!(
+                    id = "save_failed",
                     key,
                     error,
                     "Failed to store a save of run; new runners start without it"

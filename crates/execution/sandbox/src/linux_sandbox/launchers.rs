@@ -64,7 +64,10 @@ impl LinuxSandbox {
             match tokio::task::spawn_blocking(start).await.map_err(|_| StartError::Ended)? {
                 Ok(watch) => current.tools = Tools::Watched(watch),
                 Err(error) => {
-                    tracing::warn!(%error, "Failed to watch the folders of the worker's tools, so cached results follow only /usr/bin and /usr/local/bin. Raise the sysctls fs.inotify.max_user_watches and max_user_instances, and restart the worker");
+                    tracing::warn!(
+                        id = "tools_unwatched", %error,
+                        "Failed to watch the folders of the worker's tools, so cached results follow only /usr/bin and /usr/local/bin. Raise the sysctls fs.inotify.max_user_watches and max_user_instances, and restart the worker"
+                    );
                     // An overlay that nobody watches would keep showing replaced files.
                     let config = Config { watches_tools: false, ..self.config.clone() };
                     self.replace_launcher(&mut current, config).await?;

@@ -324,7 +324,10 @@ impl Drop for ActionFolder {
             match moved.and_then(|()| fs::rename(&self.path, &self.kept_path)) {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::warn!(path = %self.path.display(), %error, "Failed to keep an action's folder; removing it. Fix the cause and run the action again");
+                    tracing::warn!(
+                        id = "keeping_folder_failed", path = %self.path.display(), %error,
+                        "Failed to keep an action's folder; removing it. Fix the cause and run the action again"
+                    );
                 }
             }
         }
@@ -376,6 +379,7 @@ impl Emptier {
         });
         if emptied.await.is_err() {
             tracing::error!(
+                id = "removal_panicked",
                 "Removal of folders panicked; please report this bug, and restart the node to free their space"
             );
         }
@@ -413,6 +417,7 @@ async fn remove_all(mut folders: mpsc::Receiver<UsedFolder>, stop: Stop) {
             let budget = Budget::until(Arc::clone(&is_late));
             if bbb_sync::spawn_blocking(move || remove(&used, budget)).await.is_err() {
                 tracing::error!(
+                    id = "removal_panicked",
                     "Removal of a large folder panicked; please report this bug, and restart the node to free its space"
                 );
             }
@@ -437,7 +442,10 @@ fn remove(used: &UsedFolder, mut budget: Budget) {
 }
 
 fn cannot_remove(path: &Path, error: &io::Error) {
-    tracing::warn!(path = %path.display(), %error, "Failed to remove an action's folder; it still takes space in --cache_dir. Check it for mounts and immutable files, and delete it");
+    tracing::warn!(
+        id = "folder_removal_failed", path = %path.display(), %error,
+        "Failed to remove an action's folder; it still takes space in --cache_dir. Check it for mounts and immutable files, and delete it"
+    );
 }
 
 /// A reference that keeps a folder from being cleaned up.

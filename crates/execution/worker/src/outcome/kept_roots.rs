@@ -49,6 +49,7 @@ impl KeptRoots {
         tasks.spawn_until_stop("kept exec roots", async move {
             if let Err(error) = task_roots.register_existing(&folder).await {
                 tracing::warn!(
+                    id = "kept_roots_uncounted",
                     error = with_causes(&error),
                     "Failed to account for some kept exec roots; disk use may exceed --cache_size. Delete those that you no longer need, and restart the node"
                 );
@@ -102,7 +103,10 @@ impl KeptRoots {
         let roots = Arc::downgrade(self);
         Box::new(move || {
             if let Err(error) = remove_tree(&path) {
-                tracing::warn!(path = %path.display(), %error, "Failed to remove a kept exec root; check it for mounts and immutable files, and delete it to free its space");
+                tracing::warn!(
+                    id = "kept_root_removal_failed", path = %path.display(), %error,
+                    "Failed to remove a kept exec root; check it for mounts and immutable files, and delete it to free its space"
+                );
             }
             let removed =
                 Weak::upgrade(&roots).and_then(|roots| lock(&roots.by_path).remove(&path));
@@ -126,7 +130,10 @@ impl FinishedCommand {
             blocking("keep the exec root", move || {
                 let to = folder.part(FolderPart::Root);
                 if let Err(error) = merge_layers(&view, &to) {
-                    tracing::warn!(path = %to.display(), %error, "Failed to merge overlay layers; the kept exec root is incomplete. Fix the cause and run the action again");
+                    tracing::warn!(
+                        id = "kept_root_incomplete", path = %to.display(), %error,
+                        "Failed to merge overlay layers; the kept exec root is incomplete. Fix the cause and run the action again"
+                    );
                 }
                 // The files of the upper layer are now linked into the merged folder.
                 let layers = [FolderPart::Upper, FolderPart::Work, FolderPart::Lower];

@@ -264,6 +264,9 @@ impl CacheGuard {
 
 fn remove(folder: &Path) {
     if let Err(error) = remove_tree(folder) {
-        tracing::warn!(path = %folder.display(), %error, "Failed to remove a folder of --sandbox_cache; it takes space until the next start. Check it for mounts and immutable files");
+        tracing::warn!(
+            id = "sandbox_cache_removal_failed", path = %folder.display(), %error,
+            "Failed to remove a folder of --sandbox_cache; it takes space until the next start. Check it for mounts and immutable files"
+        );
     }
 }

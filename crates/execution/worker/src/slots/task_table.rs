@@ -267,6 +267,7 @@ impl TaskTable {
         for TaskEntry { task, .. } in self.entries.values().filter(|entry| entry.is_active_action())
         {
             tracing::warn!(
+                id = "action_outlasted_drain",
                 operation = %task.operation,
                 action = %task.submission.key.action,
                 "Killing an action that outlasted --drain_timeout; it will run again. If this is frequent, raise the timeout"
@@ -275,6 +276,7 @@ impl TaskTable {
         let calls = self.entries.values().filter(|entry| entry.task.submission.is_call());
         for TaskEntry { task, .. } in calls.filter(|entry| entry.fate == Fate::Completes) {
             tracing::warn!(
+                id = "call_outlasted_drain",
                 operation = %task.operation,
                 "Ending a call that outlasted the wait for calls and --drain_timeout; it fails. If this is frequent, raise the timeout"
             );
@@ -332,7 +334,10 @@ impl TaskTable {
             }
         }
         for (id, fate) in late {
-            tracing::warn!(operation = %self.entries[&id].task.operation, ?fate, "Stopping a task that waited too long for a scheduler or a slot; unless long actions fill the slots, check the network between the nodes");
+            tracing::warn!(
+                id = "task_waited_too_long", operation = %self.entries[&id].task.operation, ?fate,
+                "Stopping a task that waited too long for a scheduler or a slot; unless long actions fill the slots, check the network between the nodes"
+            );
             self.stop(id, fate);
         }
     }

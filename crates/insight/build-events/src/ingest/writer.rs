@@ -218,6 +218,7 @@ impl<'a> ChunkWriter<'a> {
             if warnings.admit().is_some() {
                 let error = with_causes(&error);
                 tracing::warn!(
+                    id = "events_dropped",
                     error,
                     events,
                     "Failed to store build events; dropping them, so the build's pages stay incomplete. Check the bucket and the disk of --cache_dir"

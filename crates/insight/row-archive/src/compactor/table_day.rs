@@ -247,5 +247,8 @@ fn versions(files: &[DayFile]) -> BTreeSet<(Option<SealedName>, String)> {
 }
 
 fn skip_damaged(segment: Segment, error: &Error) {
-    tracing::warn!(%segment, %error, "Skipping a damaged segment of the journal; pages lack its rows. Delete it from insight/v1/journal to end this warning");
+    tracing::warn!(
+        id = "segment_damaged", %segment, %error,
+        "Skipping a damaged segment of the journal; pages lack its rows. Delete it from insight/v1/journal to end this warning"
+    );
 }

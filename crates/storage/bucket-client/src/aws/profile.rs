@@ -152,7 +152,10 @@ impl CredentialProvider for ProfileProvider {
                 Ok(Some(rotated)) => *keys = Arc::new(rotated),
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "Failed to read the AWS profile; using its previous keys. Repair its files before those keys expire");
+                    tracing::warn!(
+                        id = "aws_profile_unreadable", %error,
+                        "Failed to read the AWS profile; using its previous keys. Repair its files before those keys expire"
+                    );
                 }
             }
             *read_at = Instant::now();

@@ -189,6 +189,7 @@ impl SsoRole {
         token.0.extend(renewed.refresh_token.map(|it| ("refreshToken".to_owned(), it.into())));
         if let Err(error) = self.write(token) {
             tracing::warn!(
+                id = "sso_token_not_written",
                 file = %self.token_file.display(),
                 %error,
                 "Failed to write the renewed SSO token; the next renewal may need a new login. Make the file's folder writable for the node's user"

@@ -117,7 +117,10 @@ impl FolderIdentity {
         }
         let error = FolderGone(self.marker.clone());
         if !self.was_missing.swap(true, Relaxed) {
-            tracing::error!(%error, "Bucket folder disappeared; calls that need it return UNAVAILABLE. Mount it again, or restart the node if it was replaced on purpose");
+            tracing::error!(
+                id = "bucket_folder_gone", %error,
+                "Bucket folder disappeared; calls that need it return UNAVAILABLE. Mount it again, or restart the node if it was replaced on purpose"
+            );
         }
         Err(failed(error.into()))
     }

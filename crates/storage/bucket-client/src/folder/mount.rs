@@ -9,7 +9,10 @@ pub(super) fn warn_about_options(folder: &Path) {
         return;
     };
     for advice in advice(&String::from_utf8_lossy(&mounts), &folder) {
-        tracing::warn!(folder = %folder.display(), "Unsafe NFS mount options for the bucket: {advice}");
+        tracing::warn!(
+            id = "unsafe_nfs_options", folder = %folder.display(),
+            "Unsafe NFS mount options for the bucket: {advice}"
+        );
     }
 }
 

@@ -71,6 +71,7 @@ impl QueueFolder {
                         instances.insert(id.to_owned(), instance);
                     }
                     _ => tracing::error!(
+                        id = "write_back_journal_damaged",
                         name,
                         "Damaged instance name in the write-back journal; its pending writes are not \
                      uploaded. Check the disk of --cache_dir"
@@ -86,6 +87,7 @@ impl QueueFolder {
                 Some(entry) => entries.push(entry),
                 None => {
                     tracing::error!(
+                        id = "write_back_journal_foreign_file",
                         name,
                         "Ignoring an unrecognized file in the write-back journal; delete it, unless a later release wrote it and will run again"
                     );
@@ -156,7 +158,10 @@ impl QueueFolder {
         if let Err(error) = fs::remove_file(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(path = %path.display(), %error, "Failed to remove a write-back journal file; the next start may upload it again. Check that --cache_dir is writable, and delete the file");
+            tracing::error!(
+                id = "write_back_journal_removal_failed", path = %path.display(), %error,
+                "Failed to remove a write-back journal file; the next start may upload it again. Check that --cache_dir is writable, and delete the file"
+            );
         }
     }
 

@@ -50,7 +50,10 @@ impl JournalFolder {
         let for_task = Arc::clone(&journals);
         tasks.spawn_until_stop("log journal accounting", async move {
             if let Err(error) = for_task.register_existing(hosts).await {
-                tracing::warn!(%error, "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size. Check the permissions of --cache_dir, and restart the node");
+                tracing::warn!(
+                    id = "log_journal_uncounted", %error,
+                    "Failed to count the previous run's log journal against the cache size; disk use may exceed --cache_size. Check the permissions of --cache_dir, and restart the node"
+                );
             }
         });
         Ok(journals)

@@ -80,7 +80,10 @@ impl Journal {
                 Ok(segment.map(|segment| (segment.offset, segment.bytes)))
             }
             Err(error) => {
-                tracing::warn!(entry = %name, %error, "Skipping a corrupt log journal entry; a log may lack some output. If this repeats, check the bucket, or the disk without one");
+                tracing::warn!(
+                    id = "log_journal_damaged", entry = %name, %error,
+                    "Skipping a corrupt log journal entry; a log may lack some output. If this repeats, check the bucket, or the disk without one"
+                );
                 Ok(None)
             }
         }

@@ -335,7 +335,10 @@ impl Fetch {
                 tracing::debug!(%digest, %error, "Fetched blob does not fit in the local cache");
             }
             error => {
-                tracing::warn!(%digest, %error, "Failed to store a blob in the local cache; check the disk of --cache_dir");
+                tracing::warn!(
+                    id = "local_write_failed", %digest, %error,
+                    "Failed to store a blob in the local cache; check the disk of --cache_dir"
+                );
             }
         }
         Downloaded::NoSpace

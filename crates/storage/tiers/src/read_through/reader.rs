@@ -157,7 +157,10 @@ impl FetchStream {
                     // Another source may frame the blob differently, so the client has to resume.
                     Err(error) if matches!(format, ReadFormat::Frames) => return Err(error),
                     Err(error) => {
-                        tracing::warn!(%error, "Failed to read a fetched blob; using the backing store. If this repeats, check the disk of --cache_dir");
+                        tracing::warn!(
+                            id = "local_read_failed", %error,
+                            "Failed to read a fetched blob; using the backing store. If this repeats, check the disk of --cache_dir"
+                        );
                     }
                 }
             }

@@ -109,7 +109,10 @@ impl WriteBackQueue {
             }
             UploadOutcome::Dropped(error) => {
                 let QueueEntry { kind, digest, .. } = entry;
-                tracing::error!(?kind, %digest, error, "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it. If this repeats, check the disk of --cache_dir");
+                tracing::error!(
+                    id = "write_back_dropped", ?kind, %digest, error,
+                    "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it. If this repeats, check the disk of --cache_dir"
+                );
                 self.state().backlog.dropped += 1;
                 self.remove(&entry, &limits).await;
             }
@@ -243,6 +246,7 @@ impl WriteBackQueue {
         };
         if failures == SET_ASIDE_AFTER {
             tracing::error!(
+                id = "write_back_set_aside",
                 ?kind, %digest, error, file = %self.store.location(&entry),
                 "Write-back keeps failing; the entry is set aside and exists only on this node. Fix the cause, or delete the file to give it up"
             );

@@ -70,7 +70,10 @@ impl Cas for QueuedBlobs {
         match self.local.put(digest, source).await {
             Ok(()) => {}
             Err(error @ (Error::Full { .. } | Error::Unavailable { .. })) => {
-                tracing::warn!(%digest, %error, "Failed to store a blob for write-back; writing it to the bucket directly. Check the disk of --cache_dir and its free space");
+                tracing::warn!(
+                    id = "write_back_bypassed", %digest, %error,
+                    "Failed to store a blob for write-back; writing it to the bucket directly. Check the disk of --cache_dir and its free space"
+                );
                 queue.suspend_blob_queueing();
                 return match replayable {
                     Some(source) => self.inner.put(digest, source).await,
@@ -90,7 +93,10 @@ impl Cas for QueuedBlobs {
             announce(replica).await;
             return Ok(());
         };
-        tracing::warn!(%digest, %error, "Failed to queue a write-back; writing the blob to the bucket directly. Check the disk of --cache_dir and its free space");
+        tracing::warn!(
+            id = "write_back_bypassed", %digest, %error,
+            "Failed to queue a write-back; writing the blob to the bucket directly. Check the disk of --cache_dir and its free space"
+        );
         queue.suspend_blob_queueing();
         upload_from_local(&*self.local, &*target.cas, digest).await
     }

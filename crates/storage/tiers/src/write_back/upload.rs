@@ -128,6 +128,7 @@ impl WriteBackQueue {
         let pending = self.pending_counts();
         if pending.blobs + pending.results > 0 {
             tracing::warn!(
+                id = "write_backs_pending",
                 ?pending,
                 "Stopping with pending write-backs; they resume at the next start with this --cache_dir. Keep the disk until then, and raise --drain_timeout"
             );
@@ -157,7 +158,10 @@ impl OutageBackoff {
             BackingStoreHealth::Down(QueueEntry { kind, digest, .. }, error)
                 if self.paused_until <= Instant::now() =>
             {
-                tracing::warn!(?kind, %digest, error, "Write-back failed; pausing uploads, then retrying. Fix the bucket, and keep this node's --cache_dir until then");
+                tracing::warn!(
+                    id = "write_back_failed", ?kind, %digest, error,
+                    "Write-back failed; pausing uploads, then retrying. Fix the bucket, and keep this node's --cache_dir until then"
+                );
                 self.paused_until = Instant::now() + PAUSE.jittered(self.pauses);
                 self.pauses += 1;
             }

@@ -176,10 +176,12 @@ impl TargetState {
                 tracing::info!(%target, "Announcing this node to others on this host only");
             }
             Reach::OneHost => tracing::warn!(
+                id = "announcement_local",
                 %target,
                 "Announcements reach this host only: give a broadcast address or a multicast group, or use --join"
             ),
             Reach::Unknown => tracing::warn!(
+                id = "announcement_target_foreign",
                 %target,
                 "The target is not a broadcast address of this host's networks; announcements \
                  may reach no node. Correct --autojoin_udp, or set it to false and use --join or --autojoin_s3"
@@ -189,13 +191,19 @@ impl TargetState {
 
     fn warn_cannot_listen(&mut self, error: &io::Error) {
         if self.listen_warning.admit().is_some() {
-            tracing::warn!(target = %self.target, %error, "Cannot listen for announcements; will retry. Check that the interface is up, and that no other program has the port of --autojoin_udp");
+            tracing::warn!(
+                id = "announcement_listen_failed", target = %self.target, %error,
+                "Cannot listen for announcements; will retry. Check that the interface is up, and that no other program has the port of --autojoin_udp"
+            );
         }
     }
 
     fn warn_cannot_send(&mut self, error: &io::Error) {
         if self.send_warning.admit().is_some() {
-            tracing::warn!(target = %self.target, %error, "Cannot announce this node; will retry. Check the routes and the firewall, or use --join or --autojoin_s3");
+            tracing::warn!(
+                id = "announcement_failed", target = %self.target, %error,
+                "Cannot announce this node; will retry. Check the routes and the firewall, or use --join or --autojoin_s3"
+            );
         }
     }
 }
