@@ -286,10 +286,6 @@ fn settings_file(dir: &Path) -> anyhow::Result<PathBuf> {
 
 /// Reads the file as `--config` does, so a misspelt variable is an error.
 fn read_flags(path: &Path) -> anyhow::Result<Flags> {
-    let words = ["buildbuildbuild".into(), format!("--config={}", path.display()).into()];
-    let CommandLine::Run(flags) = bbb_flags::parse_in(words, &Environment::new())? else {
-        anyhow::bail!("{} has no settings of a node", path.display());
-    };
     let text = read_text(path).unwrap_or_default();
     let lines = Vec::from_iter(text.lines());
     for Assignment { line, value, .. } in bbb_textfile::assignments(&text) {
@@ -300,6 +296,10 @@ fn read_flags(path: &Path) -> anyhow::Result<Flags> {
             path.display()
         );
     }
+    let words = ["buildbuildbuild".into(), format!("--config={}", path.display()).into()];
+    let CommandLine::Run(flags) = bbb_flags::parse_in(words, &Environment::new())? else {
+        anyhow::bail!("{} has no settings of a node", path.display());
+    };
     if let Some(name) = flags.sources.variables.keys().find(|name| name.starts_with("BBB_")) {
         anyhow::bail!(
             "{}: {name} is for an external worker, but deploy installs nodes",
