@@ -135,9 +135,10 @@ fn with_cause_clauses(mut text: Sentence, causes: &[Cause]) -> Sentence {
 /// build of the same branch, so that baseline needs no clause.
 fn baseline_clause(group: &MissGroup) -> &'static str {
     // The set is sorted, with `Own` first.
-    let baselines: Vec<_> = group.baselines.iter().collect();
+    let is_known = |baseline: &&Baseline| **baseline != Baseline::Unknown;
+    let baselines: Vec<_> = group.baselines.iter().filter(is_known).collect();
     match baselines[..] {
-        [] | [Baseline::Own | Baseline::Unknown] => "",
+        [] | [Baseline::Own] => "",
         [Baseline::Branch] => ", compared with another user's build of this branch",
         [Baseline::Main] => ", compared with the main branch",
         [Baseline::User] => ", compared with this user's build of another branch",
