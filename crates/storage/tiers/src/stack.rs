@@ -72,7 +72,7 @@ pub struct Tiers {
     index: Option<Arc<dyn BucketIndex>>,
     chunk_origins: Arc<ChunkOrigins>,
     remote_owned: Option<RemoteOwned>,
-    queue: Option<Arc<WriteBackQueue>>,
+    pub(crate) queue: Option<Arc<WriteBackQueue>>,
     write_back_trees: Arc<TreeCache>,
 }
 

@@ -35,6 +35,8 @@ pub(crate) use blobs::QueuedBlobs;
 pub use peer_access::PendingEntries;
 pub use pending_since::PendingAge;
 pub(crate) use queue::UploadTarget;
+#[cfg(test)]
+pub(crate) use queue::{Admission, MAX_WAITING};
 pub use queue::{WriteBackQueue, WriteBackSettings};
 pub use replication::{Replica, ReplicaAvailability, ReplicaOrigin, ReplicaPeers};
 pub(crate) use results::QueuedResults;

@@ -14,6 +14,8 @@ use bbb_reapi::proto::reapi;
 use bbb_store::{ActionResult, CasExt as _, Error, HashedFile, conformance};
 use tempfile::TempDir;
 
+use crate::write_back::{Admission, MAX_WAITING};
+
 use super::{
     prelude::*,
     rig::{Remote, Rig, dir, disk, until},
@@ -191,6 +193,19 @@ async fn writes_through_when_the_queue_is_full() {
     rig.cas.put(digest, bytes.into()).await.unwrap();
     until_written(&rig.tiers).await;
     assert_eq!(rig.tiers.pending_counts().bytes, 0);
+}
+
+#[tokio::test]
+async fn the_queue_takes_a_bounded_number_of_tiny_blobs() {
+    let rig = rig().await;
+    let queue = rig.tiers.queue.as_ref().unwrap();
+    let empty = Digest::of(Function::Sha256, b"");
+    let reserve = || queue.reserve_slot(&bbb_digest::InstanceName::default(), empty);
+    let mut slots = Vec::from_iter((0..MAX_WAITING).map(|_| reserve()));
+    assert!(slots.iter().all(|slot| matches!(slot, Admission::QueueSlot(_))));
+    assert!(matches!(reserve(), Admission::Full));
+    slots.pop();
+    assert!(matches!(reserve(), Admission::QueueSlot(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

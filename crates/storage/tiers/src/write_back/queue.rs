@@ -27,7 +27,7 @@ use super::{
 };
 
 /// The limit on pending entries. Each takes a few hundred bytes of memory.
-const MAX_WAITING: usize = 50_000;
+pub(crate) const MAX_WAITING: usize = 50_000;
 
 /// How long blobs are written through after the local disk has failed to take one.
 const BLOBS_SUSPENDED_FOR: Duration = Duration::from_secs(10);
