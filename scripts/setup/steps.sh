@@ -18,6 +18,21 @@ get_bazel() {
     "common '--inject_repository=com_google_googletest=$clients/googletest'"
 }
 
+# The tests start Bazel's server about a hundred times. With an archive of its classes, a first build takes a third less CPU time.
+archive_classes() {
+  local bazel_version=9 bazel_short_lived=yes bazel_used=/dev/null
+  local bazel_startup=("--host_jvm_args=-XX:ArchiveClassesAtExit=$folder/classes.jsa")
+  # Bazel's own JDK cannot write such an archive.
+  [ -e "$folder/lib/jvm/lib/server/classes.jsa" ] || return 0
+  (
+    cd "$root/examples/primes" || exit
+    bz classes test --lockfile_mode=off --disk_cache="$bazel_bases/9-classes/cache" //...
+    bz classes shutdown
+  ) || die "Bazel does not start; see $bazel_log"
+  remove_trees "$bazel_bases/9-classes"
+  echo "--host_jvm_args=-XX:SharedArchiveFile=$folder/classes.jsa" >>"$folder/startup"
+}
+
 # install_group FILE GROUP: adds a dependency group of a pyproject.toml to the tool's Python.
 install_group() { download "$folder/bin/python" -m pip install --disable-pip-version-check --no-cache-dir --no-compile --group "$root/$1:$2"; }
 

@@ -153,7 +153,8 @@ def show_bazel(tools: Path) -> None:
         bazelrc = bazelrc.replace(f"={module}'", f"={show(Path(module), tools / 'modules' / str(number))}'")
     (tools / "bazelrc").write_text(bazelrc)
     bazel = show(CLIENTS / "bazel", tools / "bazel")
-    startup = dict(line.split("=") for line in re.sub("=/.*/bazel/(?=share|lib)", f"={bazel}/", (bazel / "startup").read_text()).split())
+    options = re.sub("=/[^=\n]*/bazel/(?=share|lib|classes)", f"={bazel}/", (bazel / "startup").read_text())
+    startup = dict(option.split("=", 1) for option in options.split())
     flags = [f"--bazelrc={tools}/bazelrc", "--nosystem_rc", "--host_jvm_args=-XX:TieredStopAtLevel=1"]
     script = ["#!/bin/sh"]
     # The Bazel of conda-forge comes unpacked, and must be able to write there. Its helpers find their libraries by a relative path.
