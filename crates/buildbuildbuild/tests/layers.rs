@@ -25,7 +25,7 @@ const GROUPS: [&str; 10] = [
 ];
 
 /// Each crate with its layer. A crate may depend only on crates with a lower number.
-const LAYERS: [(&str, u8); _] = [
+const LAYERS: [(&str, u8); 77] = [
     ("bbb-dyn-async", 0),
     ("bbb-masking", 0),
     ("bbb-digest", 1),

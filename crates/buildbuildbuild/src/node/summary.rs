@@ -305,9 +305,9 @@ mod tests {
         assert!(sealed.lines[3].contains("which is encrypted with its key;"), "{sealed:?}");
         assert!(plain.warnings.is_empty() && sealed.warnings.is_empty(), "{sealed:?}");
         assert!(!format!("{sealed:?}").contains(KEY));
-        let unreachable = summarize(cluster(Some(KEY)), "127.0.0.1:1234");
+        let unreachable = summarize(cluster, "127.0.0.1:1234");
         assert!(
-            unreachable.warnings[0].starts_with("this node advertises 192.0.2.1:1234, but"),
+            unreachable.warnings[0].text.starts_with("this node advertises 192.0.2.1:1234, but"),
             "{unreachable:?}"
         );
     }
