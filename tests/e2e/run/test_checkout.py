@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
-from lab.complaints import NODE_IS_LOST
 from lab.node import Node
 from lab.processes import run
 from lab.runners import COLD_START, OWN_FAILURE, Checkout, notices
@@ -63,6 +62,15 @@ async def test_keeps_what_the_command_made_and_undoes_its_edits(checkout: Checko
     assert first_second < second < third
     assert (await checkout.run("cat", "edited", "removed")).stdout == "sentsent"
     assert COLD_START in (await checkout.shell("test ! -e target -a ! -e ~/cached", "--fresh")).stderr
+
+
+async def test_two_versions_of_a_file_never_have_the_same_second(checkout: Checkout) -> None:
+    """Python takes two such versions of equal length for the same."""
+    seconds = set()
+    for version in "abcd":
+        checkout.write({"file": version})
+        seconds.add((await checkout.shell("stat -c %Y file")).stdout)
+    assert len(seconds) == 4
 
 
 async def test_outside_of_ci_no_tag_and_nothing_of_a_deleted_folder_stays(checkout: Checkout) -> None:
@@ -154,7 +162,7 @@ async def test_bad_input_is_refused_before_any_request(work: Path) -> None:
     assert "run needs a git checkout" in (await checkout.run("true", code=OWN_FAILURE)).stderr
 
 
-@pytest.mark.warns(NODE_IS_LOST)
+@pytest.mark.warns("NODE_IS_LOST")
 async def test_a_call_finds_its_runner_and_is_never_repeated(cluster: Cluster, work: Path) -> None:
     front, *workers = await cluster.add_nodes(0, 1, 1)
     checkout = Checkout(work / "checkout", front.url)

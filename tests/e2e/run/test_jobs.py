@@ -174,3 +174,8 @@ async def test_the_next_job_finds_bazels_server_and_no_other_process(hasty_node:
     assert "was not fetched" in (await job.run("--output=bazel-bin/package.tar", "true", code=OWN_FAILURE)).stderr
     assert second.stdout == "2\n" and not re.search(f"{COLD_START}|Starting local Bazel server", second.stderr), second.stderr
     assert not hasty_node.runs("sleep 4321")
+    # Shared memory stays with the server's sandbox, so the server cannot stay either.
+    await job.shell("touch /dev/shm/left")
+    await until_no_runner_is_held(hasty_node)
+    third = await origin.clone(work / "third", job="3").shell("test ! -e /dev/shm/left")
+    assert COLD_START not in third.stderr

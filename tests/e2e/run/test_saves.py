@@ -124,6 +124,17 @@ async def test_a_save_of_version_1_gives_a_job_only_what_it_inherits(checkout: C
     assert found.stdout == "".join(inherited)
 
 
+async def test_a_runner_is_passed_on_while_its_save_exists(cluster: Cluster, work: Path) -> None:
+    cluster.environment |= SHORT_HOLD
+    node = await cluster.add_node(1)
+    origin = Checkout(work / "origin", node.url)
+    await save_mark(job(origin), "saved")
+    await until_no_runner_is_held(node)
+    await mark(job(origin), "unsaved")
+    await until_no_runner_is_held(node)
+    assert await marks(job(origin)) == ["saved", "unsaved"]
+
+
 async def test_a_refused_save_ends_no_spare(cluster: Cluster, work: Path) -> None:
     node = await cluster.add_node(1, "--cache_size=128MiB")
     origin = Checkout(work / "origin", node.url)

@@ -200,7 +200,7 @@ async fn the_queue_takes_a_bounded_number_of_tiny_blobs() {
     let rig = rig().await;
     let queue = rig.tiers.queue.as_ref().unwrap();
     let empty = Digest::of(Function::Sha256, b"");
-    let reserve = || queue.reserve_slot(&bbb_digest::InstanceName::default(), empty);
+    let reserve = || queue.reserve_slot(&InstanceName::default(), empty);
     let mut slots = Vec::from_iter((0..MAX_WAITING).map(|_| reserve()));
     assert!(slots.iter().all(|slot| matches!(slot, Admission::QueueSlot(_))));
     assert!(matches!(reserve(), Admission::Full));
