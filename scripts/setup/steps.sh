@@ -19,6 +19,7 @@ get_bazel() {
 }
 
 # The tests start Bazel's server about a hundred times. With an archive of its classes, a first build takes a third less CPU time.
+# shellcheck disable=SC2034 # read by scripts/bazel.sh
 archive_classes() {
   local bazel_version=9 bazel_short_lived=yes bazel_used=/dev/null
   local bazel_startup=("--host_jvm_args=-XX:ArchiveClassesAtExit=$folder/classes.jsa")

@@ -52,7 +52,7 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> Script | N
 def pytest_itemcollected(item: pytest.Item) -> None:
     """The marks in a package's __init__.py apply to all of its tests."""
     if not isinstance(item.parent, Script):
-        for mark in getattr(import_module(suite_of(item)), "pytestmark", []):
+        for mark in marks_of(suite_of(item)):
             item.add_marker(mark)
 
 
@@ -80,15 +80,22 @@ def pytest_collection_finish(session: pytest.Session) -> None:
             item.stash[PROBLEM] = needs.meet(item)
 
 
-class BySuite(LoadScopeScheduling):  # type: ignore[misc]
-    """One worker runs all tests of a suite, in order."""
+class BySandbox(LoadScopeScheduling):  # type: ignore[misc]
+    """One worker runs all tests of a suite with the mark `together`, in order. Any worker runs any other test."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return nodeid.partition("::")[0].rpartition("/")[0]
+        suite = nodeid.partition("::")[0].split("/")[1]
+        return suite if any(mark.name == "together" for mark in marks_of(suite)) else nodeid
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> BySuite:
-    return BySuite(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> BySandbox:
+    return BySandbox(config, log)
+
+
+def marks_of(suite: str) -> list[pytest.MarkDecorator]:
+    """Those in its __init__.py."""
+    path = SUITES / suite / "__init__.py"
+    return list(getattr(import_module(suite), "pytestmark", [])) if path.exists() else []
 
 
 def suite_of(item: pytest.Item) -> str:
@@ -149,8 +156,10 @@ def surroundings(request: pytest.FixtureRequest, work: Path) -> Iterator[None]:
     # Chromium, skopeo and others would write to the user's home.
     os.environ.update(XDG_CONFIG_HOME=str(work / "settings"), XDG_DATA_HOME=str(work / "user-data"))
     yield
-    logs = (log for log in work.rglob("node.log") if "faulty" not in log.relative_to(work).parts)
-    assert complaints.unexpected(logs) == [], "a node has complained"
+    tests = [item for item in request.session.items if work_of(item) == work]
+    expected = [name for item in tests for mark in item.iter_markers("warns") for name in mark.args]
+    unexpected = complaints.unexpected(work.rglob("node.log"), expected)
+    assert not unexpected, "\n".join(["a node has complained:", *{complaints.id_of(line): line for line in unexpected}.values()])
     option = request.config.option
     has_filter = option.keyword or option.markexpr or getattr(option, "lf", False)
     is_narrowed = has_filter or "BBB_PARTS" in os.environ or ".py" in str(request.config.args)

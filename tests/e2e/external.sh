@@ -19,18 +19,18 @@ END
 
 # in_background NAME COMMAND...: the process is registered like a node, so that stop_nodes ends it.
 in_background() {
-  mkdir -p "$work/faulty/$1"
+  mkdir -p "$work/nodes/$1"
   "${@:2}" >>"$(log_of "$1")" 2>&1 </dev/null &
   # shellcheck disable=SC2034 # read by stop_nodes
   node_pid[$1]=$!
   disown
 }
-log_of() { echo "$work/faulty/$1/node.log"; }
+log_of() { echo "$work/nodes/$1/node.log"; }
 # be_worker NAME FLAG...: the process becomes a worker, on the host of that name if there is one.
 be_worker() {
   local entering=()
   [ -z "${host_namespace[$1]:-}" ] || entering=(nsenter --net="${host_namespace[$1]}" --)
-  BBB_TOKEN=${token:-bbb_worker} exec "${entering[@]}" "$binary" worker --node_name="$1" --cache_dir="$work/faulty/$1/cache" \
+  BBB_TOKEN=${token:-bbb_worker} exec "${entering[@]}" "$binary" worker --node_name="$1" --cache_dir="$work/nodes/$1/cache" \
     --worker_slots=1 --persistent_workers=1 --sandbox_folder="$GATES" "${@:2}"
 }
 has_attached() { wait_until 60 grep -qa 'Attached to the cluster' "$(log_of "$1")"; }

@@ -16,7 +16,7 @@ member() {
   shift
   : "${member_port[$name]:=$(free_port)}" "${member_gossip[$name]:=$(free_port)}"
   join=$(printf ',127.0.0.1:%s' "${member_gossip[@]}")
-  NODE_PORT=${member_port[$name]} NODE_GOSSIP=${member_gossip[$name]} bucket_node "$name" "$work/faulty/$name" --cluster_name="$suite" \
+  NODE_PORT=${member_port[$name]} NODE_GOSSIP=${member_gossip[$name]} bucket_node "$name" "$work/nodes/$name" --cluster_name="$suite" \
     --secret_key="$cluster_key" --join="${join#,}" "${member_flags[@]}" "$@"
   alive+=("$name")
 }
@@ -30,7 +30,7 @@ members() {
 leaves() {
   local name kept=()
   stop_node "$1" "${2:-TERM}"
-  [ "${2:-TERM}" = TERM ] || rm -rf "$work/faulty/$1/cache"
+  [ "${2:-TERM}" = TERM ] || rm -rf "$work/nodes/$1/cache"
   for name in "${alive[@]}"; do [ "$name" = "$1" ] || kept+=("$name"); done
   alive=("${kept[@]}")
 }
@@ -45,7 +45,7 @@ three() {
   local name
   for name in "${alive[@]}"; do leaves "$name" KILL; done
   use_prefix "$1"
-  rm -rf "$work"/faulty/*/cache
+  rm -rf "$work"/nodes/*/cache
   members one two three
   check "$1: three nodes are a cluster" agreed
 }

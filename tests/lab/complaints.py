@@ -1,32 +1,54 @@
-"""The warnings and errors in the logs of nodes, and patterns for the mark `warns`."""
+"""The ids of the warnings, errors and findings in the logs of nodes, which the mark `warns` names."""
 
 import re
+import subprocess
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 
-# Half a minute after a test has killed a node.
-_NODE_IS_MISSING = 'New health finding finding="machine_missing"'
+from .loopback import CHECKOUT
+
+# Stands for the id of a line from a library or from an earlier release.
+WITHOUT_ID = "without_id"
 # The nodes of all tests share one user's inotify watches. Only CI raises that limit.
-_LACKS_WATCHES = "Failed to watch the folders of the worker's tools"
-_WORK_FAILS = "storage is unavailable|New health finding|Task failed because of a fault|Failed to cache the result"
+_ALWAYS = "tools_unwatched"
+_WORK_FAILS = "storage_unavailable worker_fault result_not_cached"
 
-OPEN_PORT = "anyone who can reach .* can run commands on"
-STOPS_AT_ONCE = "Stopping at once"
-# What a node may say while another is dead, frozen or cut off.
-NODE_IS_LOST = (
-    f"{_WORK_FAILS}|Node not admitted|This node is alone|A node sends gossip but does not answer|Failed to attach to the cluster"
-    "|Stopping a task that waited too long|The scheduler is not reading|Another node has this node's name|Cannot announce this node"
-    r"|packet refused: is \d+ s old"
-)
-BUCKET_FAILS = (
-    f"{_WORK_FAILS}|; will retry|Still cannot|Write-back (failed|keeps failing)|Stopping with pending write-backs"
-    "|Tasks still running after the shutdown|Failed to read the (stored|distrust|cutoff)|Check access to the bucket"
-)
-BUCKET_IS_DAMAGED = f"{_WORK_FAILS}|in the bucket is (damaged|unreadable)|The bucket has lost objects|deleted by another program"
+# What a node may say during a fault, depending on what it is doing at that moment.
+GROUPS = {
+    # Another node is dead, frozen or cut off.
+    "NODE_IS_LOST": f"""{_WORK_FAILS} machine_missing no_peers node_unreachable no_worker node_alone node_not_admitted
+        node_does_not_answer attach_failed task_waited_too_long report_dropped name_taken name_disputed announcement_failed
+        sender_refused""",
+    "BUCKET_FAILS": f"""{_WORK_FAILS} bucket_failing bucket_upkeep_failed making_space_failed mark_renewal_failed member_list_failed
+        write_back_failed write_back_set_aside write_backs_pending tasks_outlast_shutdown tokens_unreadable cutoff_unreadable
+        cold_tools_unreadable log_store_failed log_index_write_failed log_journal_write_failed events_spooled rows_lost_at_exit
+        tool_cache_unavailable image_record_failed""",
+    "BUCKET_IS_DAMAGED": f"""{_WORK_FAILS} bucket_damaged item_damaged pack_unreadable object_damaged objects_lost record_deleted
+        records_deleted""",
+    "DISK_IS_FULL": f"{_WORK_FAILS} disk_full disk_nearly_full file_system_full local_write_failed write_back_bypassed",
+    # The worker is taken out of service.
+    "WORKER_FAILS": f"{_WORK_FAILS} worker_failing worker_out unfit",
+    # A node has another key, bucket or cluster name.
+    "NODE_IS_FOREIGN": "foreign_node node_refused sender_refused node_connection_refused member_entry_refused no_peers node_alone",
+}
 
 
-def unexpected(logs: Iterable[Path], patterns: Iterable[str] = ()) -> list[str]:
-    """The warnings and errors that match none of the patterns."""
-    expected = re.compile("|".join([_NODE_IS_MISSING, _LACKS_WATCHES, *patterns]))
-    lines = (line for log in logs for line in re.findall(r"(?m)^[\dTZ:.-]+ +(?:WARN|ERROR) .*", log.read_text(errors="replace")))
-    return [line for line in lines if not expected.search(line)]
+def id_of(line: str) -> str:
+    found = re.search(r' (?:id|finding)="(\w+)"', line)
+    return found[1] if found else WITHOUT_ID
+
+
+def unexpected(logs: Iterable[Path], names: Iterable[str]) -> list[str]:
+    """The warnings, errors and panics whose id is not among `names`, nor in one of the groups among them."""
+    expected = {_ALWAYS, *(each for name in names for each in GROUPS.get(name, name).split())}
+    assert expected <= _known_ids(), f"no warning or finding has these ids: {expected - _known_ids()}"
+    complaint = re.compile(r"(?m)^(?:[\dTZ:.-]+ +(?:WARN|ERROR) |thread .* panicked).*")
+    lines = (line for log in logs for line in complaint.findall(log.read_text(errors="replace")))
+    return [line for line in lines if id_of(line) not in expected or line.startswith("thread")]
+
+
+@cache
+def _known_ids() -> set[str]:
+    search = ["grep", "-rhoP", "--include=*.rs", r'(\bid =|\bid:|: &str =) "\K\w+(?=")', str(CHECKOUT / "crates")]
+    return {WITHOUT_ID, *subprocess.check_output(search, text=True).split()}

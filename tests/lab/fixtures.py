@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from . import complaints
 from .buckets import Bucket, Folder, Proxy, S3Server, s3_proxy, s3_server
 from .cluster import Cluster
 from .ledger import Ledger
@@ -51,22 +50,12 @@ def seed() -> int:
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest, work: Path, bucket: Bucket, write_back: bool) -> Iterator[Cluster]:
+def cluster(work: Path, bucket: Bucket, write_back: bool) -> Iterator[Cluster]:
     """A cluster without nodes."""
-    folder = work / ("faulty" if request.node.get_closest_marker("warns") else "nodes")
     # With less memory, a node asks clients to retry when many large blobs arrive at once.
-    cluster = Cluster(BINARY, folder, bucket, ["--memory=2GiB", f"--write_back={str(write_back).lower()}"])
+    cluster = Cluster(BINARY, work / "nodes", bucket, ["--memory=2GiB", f"--write_back={str(write_back).lower()}"])
     yield cluster
     cluster.kill_all()
-    check_logs(request, cluster)
-
-
-def check_logs(request: pytest.FixtureRequest, cluster: Cluster) -> None:
-    """No node has panicked, or logged a warning that the test's marks `warns` do not name."""
-    logs = list(cluster.folder.glob("*/node.log"))
-    assert [log for log in logs if b"panicked" in log.read_bytes()] == []
-    unexpected = complaints.unexpected(logs, [mark.args[0] for mark in request.node.iter_markers("warns")])
-    assert not unexpected, "\n".join(unexpected[:10])
 
 
 @pytest.fixture

@@ -2,6 +2,4 @@
 
 import pytest
 
-from lab.complaints import BUCKET_FAILS, NODE_IS_LOST
-
-pytestmark = [pytest.mark.release, pytest.mark.warns(f"{NODE_IS_LOST}|{BUCKET_FAILS}|Refused a node|Bucket folder disappeared")]
+pytestmark = [pytest.mark.release, pytest.mark.warns("NODE_IS_LOST", "BUCKET_FAILS", "NODE_IS_FOREIGN", "bucket_folder_gone")]

@@ -315,8 +315,9 @@ def not_there(w, there):
 def expiry(w):
     (digest,) = w.one.put(b"that expires")
     uri, later = "urn:e2e:expires", int(time.time()) + 1000
-    w.one.push_blob(digest, uri, expires=later)
-    yield "it says when it expires", w.two.blob(uri).expires.seconds == later
+    pushed = w.one.push_blob(digest, uri, expires=later)
+    found = w.two.blob(uri)
+    yield "it says when it expires", f"{pushed.code}, {found.code}, {found.expires.seconds == later}"
     w.one.push_blob(digest, uri, expires=later - 500)
     yield "pushed once more, sooner", w.two.blob(uri).expires.seconds == later - 500
     soon = time.time() + 1.5

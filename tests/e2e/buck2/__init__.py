@@ -7,4 +7,5 @@ pytestmark = [
     pytest.mark.together,
     pytest.mark.program("buck2"),
     pytest.mark.tools("minio", "proxies", "prometheus", "registry", "network"),
+    pytest.mark.warns("NODE_IS_LOST"),
 ]

@@ -48,7 +48,7 @@ def site(request: pytest.FixtureRequest, work: Path, minio: S3Server) -> Iterato
     flags = [f"--allowed_images={os.environ['REGISTRY']}", "--drain_timeout=3s"]
     variant = Variant(getattr(request, "param", "haproxy"), flags, [f"--sandbox_folder={os.environ['GATES']}"])
     with ExitStack() as cleanup:
-        yield Deployment(work / "faulty" / uuid.uuid4().hex[:8], cleanup, minio.port, variant)
+        yield Deployment(work / "nodes" / uuid.uuid4().hex[:8], cleanup, minio.port, variant)
 
 
 @pytest.fixture

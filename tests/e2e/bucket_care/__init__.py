@@ -2,8 +2,9 @@
 
 import pytest
 
-from lab.complaints import BUCKET_FAILS, BUCKET_IS_DAMAGED
-
 # A node whose marker was deleted seems to have another bucket, until it writes that again.
-WARNINGS = f"{BUCKET_FAILS}|{BUCKET_IS_DAMAGED}|The bucket is full|Refused a node .* has another bucket"
-pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "minio"), pytest.mark.warns(WARNINGS)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.tools("bazel", "minio"),
+    pytest.mark.warns("BUCKET_FAILS", "BUCKET_IS_DAMAGED", "bucket_full", "packs_evicted", "foreign_node", "node_refused"),
+]

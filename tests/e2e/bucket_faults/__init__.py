@@ -2,6 +2,4 @@
 
 import pytest
 
-from lab.complaints import BUCKET_FAILS
-
-pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "garage"), pytest.mark.warns(BUCKET_FAILS)]
+pytestmark = [pytest.mark.release, pytest.mark.tools("bazel", "garage"), pytest.mark.warns("BUCKET_FAILS")]

@@ -6,7 +6,6 @@ import pytest
 
 from lab.buckets import S3Server
 from lab.cluster import Cluster
-from lab.complaints import BUCKET_IS_DAMAGED
 from lab.ledger import Ledger
 from lab.node import Node
 from lab.packs import Entry
@@ -26,7 +25,7 @@ def choose_victims(entries: list[Entry]) -> list[Entry]:
     return [*results[:2], *list(chunk_by_list.values())[:2], *small[:5]]
 
 
-@pytest.mark.warns(BUCKET_IS_DAMAGED)
+@pytest.mark.warns("BUCKET_IS_DAMAGED")
 async def test_damaged_items_are_found_dropped_and_restored(cluster: Cluster, garage: S3Server, ledger: Ledger, seed: int) -> None:
     async def write_all(node: Node) -> None:
         await ledger.write(node, seed + 5, 60)

@@ -8,7 +8,6 @@ import pytest
 
 from lab.buckets import Proxy, S3Server
 from lab.cluster import Cluster
-from lab.complaints import BUCKET_FAILS, NODE_IS_LOST
 from lab.ledger import Ledger
 from lab.project import SLOW_COMPILE, Project
 from lab.settings import rounds
@@ -83,7 +82,7 @@ async def test_write_back_resumes_after_a_restart(cluster: Cluster, proxy: Proxy
     assert await is_in_bucket(ledger, garage)
 
 
-@pytest.mark.warns(f"{NODE_IS_LOST}|{BUCKET_FAILS}")
+@pytest.mark.warns("NODE_IS_LOST", "BUCKET_FAILS")
 async def test_a_second_node_uploads_what_a_lost_one_acknowledged(
     cluster: Cluster, proxy: Proxy, garage: S3Server, ledger: Ledger, seed: int
 ) -> None:

@@ -11,7 +11,6 @@ import pytest
 
 from lab import loopback
 from lab.bazel import Bazel
-from lab.complaints import OPEN_PORT
 from lab.loopback import CHECKOUT
 from lab.network import Host
 from lab.node import Node
@@ -96,7 +95,7 @@ async def try_methods(visitor: Host, node: Node) -> None:
 
 
 @pytest.mark.tools("bazel")
-@pytest.mark.warns("(announcement|packet|node) refused|no_peers")
+@pytest.mark.warns("NODE_IS_FOREIGN")
 async def test_four_machines_serve_their_owner_and_a_fifth_only_after_its_invitation(machines: Machines, work: Path) -> None:
     nodes = [machines.new_node() for _ in range(4)]
     await join(nodes)
@@ -146,7 +145,7 @@ async def test_a_node_without_a_bucket_invites_too(machines: Machines, work: Pat
     assert "You are token:dev/ann" in (await command(guest, work / "guest", "whoami")).stdout
 
 
-@pytest.mark.warns(OPEN_PORT)
+@pytest.mark.warns("open_port")
 async def test_allow_anyone_opens_the_node(machines: Machines, work: Path) -> None:
     node = machines.new_node("--allow_anyone")
     await node.start()

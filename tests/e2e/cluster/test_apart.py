@@ -10,13 +10,12 @@ import pytest
 
 from lab.buckets import Folder
 from lab.cluster import Cluster, agree, keep_seeing, see
-from lab.complaints import NODE_IS_LOST
 from lab.node import Node
 from lab.processes import mount_tmpfs
 
 from .site import BROADCAST, JOIN_FIRST, KEY_A, KEY_B, MEMBER_LIST, SEALED, Site, logs
 
-pytestmark = pytest.mark.warns(f"{NODE_IS_LOST}|(announcement|packet) refused|Refused a (node|member list entry)")
+pytestmark = pytest.mark.warns("NODE_IS_LOST", "NODE_IS_FOREIGN")
 # Every node hears of every other.
 ALL_METHODS = (BROADCAST, MEMBER_LIST, "--join=10.0.0.1:7946,10.0.0.3:7946,10.0.0.5:7946")
 

@@ -11,14 +11,13 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import agree, keep_seeing, see
-from lab.complaints import NODE_IS_LOST, OPEN_PORT, STOPS_AT_ONCE
 from lab.ledger import Ledger, Totals
 from lab.settings import by_length
 from lab.tasks import wait_until
 
 from .site import BROADCAST, JOIN_FIRST, JOIN_TWO, MEMBER_LIST, Site, gossip_address, spawn
 
-pytestmark = pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
+pytestmark = pytest.mark.warns("NODE_IS_LOST", "stopping_at_once")
 
 
 async def test_deaths_and_returns_are_noticed(site: Site) -> None:
@@ -62,7 +61,7 @@ async def test_deaths_and_returns_are_noticed(site: Site) -> None:
     await agree(nodes)
 
 
-@pytest.mark.warns(OPEN_PORT)
+@pytest.mark.warns("open_port")
 async def test_a_leaving_node_finishes_open_calls_until_a_second_signal(site: Site, work: Path, seed: int) -> None:
     *others, leaving = nodes = await site.form(3, JOIN_FIRST, "--drain_timeout=5m", "--allow_anyone")
     ledger = Ledger(work / "ledger", others[0].host)

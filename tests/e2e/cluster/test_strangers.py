@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import agree, keep_seeing, see
-from lab.complaints import NODE_IS_LOST
 from lab.machine import make_certificate
 from lab.network import LAN
 from lab.node import Node
@@ -21,7 +20,7 @@ from lab.tasks import wait_until
 
 from .site import BROADCAST, JOIN_FIRST, SEALED, Site, spawn
 
-pytestmark = pytest.mark.warns(f"{NODE_IS_LOST}|refused")
+pytestmark = pytest.mark.warns("NODE_IS_LOST", "NODE_IS_FOREIGN")
 INTRODUCE = "/bbb.peer.v1.Node/Introduce"
 FIND_MISSING = "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs"
 UNIMPLEMENTED, UNAUTHENTICATED = 12, 16

@@ -2,6 +2,4 @@
 
 import pytest
 
-from lab.complaints import NODE_IS_LOST
-
-pytestmark = [pytest.mark.tools("bazel", "garage"), pytest.mark.punctual, pytest.mark.warns(NODE_IS_LOST)]
+pytestmark = [pytest.mark.tools("bazel", "garage"), pytest.mark.punctual, pytest.mark.warns("NODE_IS_LOST")]

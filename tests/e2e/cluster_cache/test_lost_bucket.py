@@ -11,7 +11,6 @@ import pytest
 
 from lab.actions import Action
 from lab.cluster import Cluster
-from lab.complaints import BUCKET_FAILS
 from lab.loopback import HOST, exchange
 from lab.node import Node
 from lab.project import Project
@@ -20,7 +19,7 @@ from lab.s3_server import SILENCE
 from lab.slow_bucket import SlowBucket, slow_bucket
 from lab.tasks import wait_until
 
-pytestmark = [pytest.mark.parametrize("write_back", [True]), pytest.mark.warns(BUCKET_FAILS)]
+pytestmark = [pytest.mark.parametrize("write_back", [True]), pytest.mark.warns("BUCKET_FAILS")]
 ADMIN = "bbb_admin"
 POLICY = f"""
 [tokens]

@@ -2,11 +2,9 @@
 
 import pytest
 
-from lab.complaints import NODE_IS_LOST, OPEN_PORT
-
 pytestmark = [
     pytest.mark.tools("bazel", "garage", "network"),
     pytest.mark.tap,
     pytest.mark.punctual,
-    pytest.mark.warns(f"{NODE_IS_LOST}|{OPEN_PORT}"),
+    pytest.mark.warns("NODE_IS_LOST", "open_port"),
 ]

@@ -69,7 +69,7 @@ async def test_another_node_finds_and_cancels_the_operations_of_a_dead_one(site:
     await wait_until("its process is killed", lambda: not is_running(f"sleep {duration}"), 10)
 
 
-@pytest.mark.warns("File system filled up|disk of --cache_dir")
+@pytest.mark.warns("DISK_IS_FULL", "WORKER_FAILS")
 async def test_a_worker_with_a_full_disk_returns_its_tasks(site: Site) -> None:
     sound, full = site.nodes[2], site.spare
     await sound.stop(20)

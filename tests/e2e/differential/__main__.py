@@ -63,7 +63,7 @@ async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[E
     policy.write_text(POLICY)
     flags = [f"--policy={policy}", f"--sandbox_folder={places.gates}", *FLAGS]
     # Under this name the nodes may warn, as they do of slow peers on a busy machine.
-    async with new_cluster(Setup(places.binary, folder=places.work), "faulty", *flags) as cluster:
+    async with new_cluster(Setup(places.binary, folder=places.work), "nodes", *flags) as cluster:
         nodes = await cluster.add_nodes(0, 2, 2)
         worker_flags = [f"--sandbox_folder={places.gates}", PERSISTENT_WORKERS]
         await cluster.add_external_worker(nodes[1].port, 2, "bbb_worker", worker_flags)

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
-from lab.complaints import NODE_IS_LOST
 from lab.processes import run
 from lab.recipes import RECIPE_TOOLS
 from lab.runners import COLD_START, SHORT_HOLD, Checkout, until_no_runner_is_held
@@ -22,7 +21,7 @@ from lab.settings import rounds
 from .programs import PARTS, TOOLS, Tool, show_tool
 from .recipe_walk import COMMITS_PER_ROUND, Walk
 
-pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns(NODE_IS_LOST), pytest.mark.tools("network")]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.warns("NODE_IS_LOST"), pytest.mark.tools("network")]
 NEEDS_TOOLS = pytest.mark.tools("bazel", "ccache", "cmake", "ninja", "go", "pre-commit")
 
 STEPS = ("edit", "commit", "branch", "switch", "revert", "break", "delete", "rapid", "interrupt", "restart")

@@ -14,7 +14,7 @@ def record(item: pytest.Item, reports: Sequence[pytest.TestReport]) -> None:
 
 
 def finished(items: Sequence[pytest.Item]) -> set[pytest.Item]:
-    """The tests of the suites in which all have passed. The tests of one suite may depend on each other."""
+    """The tests of the suites in which all have passed. The tests of a suite with the mark `together` may depend on each other."""
     path = Path(os.environ.get("BBB_PASSES") or os.devnull)
     passed = set(path.read_text().splitlines() if path.exists() else [])
     unfinished = {item.path.parent for item in items if item.nodeid not in passed}

@@ -68,7 +68,7 @@ def s3(machine: Machine) -> str:
 def site(request: pytest.FixtureRequest, machine: Machine, s3: str) -> Deployment:
     """The reference cluster. The reader has sourced its admin.env, and Bazel has the developers' lines."""
     flags = [flag for mark in request.node.iter_markers("node_flags") for flag in mark.args]
-    site = Deployment(machine.home / "faulty/cluster", machine, 9000, Variant(flags=flags))
+    site = Deployment(machine.home / "nodes/cluster", machine, 9000, Variant(flags=flags))
     machine.environment |= site.admin
     machine.append(".bazelrc", (site.folder / "bazelrc").read_text())
     return site

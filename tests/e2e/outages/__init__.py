@@ -7,4 +7,5 @@ pytestmark = [
     pytest.mark.together,
     pytest.mark.root,
     pytest.mark.tools("bazel", "minio", "proxies", "prometheus", "network"),
+    pytest.mark.warns("BUCKET_FAILS", "NODE_IS_LOST", "DISK_IS_FULL", "WORKER_FAILS", "disk_hangs", "disk_failing"),
 ]

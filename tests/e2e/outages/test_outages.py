@@ -41,7 +41,7 @@ def cleanup() -> Iterator[ExitStack]:
 
 def deploy(name: str, cleanup: ExitStack, variant: Variant) -> Deployment:
     variant = replace(variant, sandbox_flags=[f"--sandbox_folder={os.environ['GATES']}"], disk=own_disk)
-    return Deployment(Path(os.environ["BBB_WORK"], "faulty", name), cleanup, int(os.environ["S3_PORT"]), variant)
+    return Deployment(Path(os.environ["BBB_WORK"], "nodes", name), cleanup, int(os.environ["S3_PORT"]), variant)
 
 
 @pytest.fixture

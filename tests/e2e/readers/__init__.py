@@ -2,4 +2,10 @@
 
 import pytest
 
-pytestmark = [pytest.mark.release, pytest.mark.together, pytest.mark.tools("bazel", "browser"), pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.together,
+    pytest.mark.tools("bazel", "browser"),
+    pytest.mark.timeout(1200),
+    pytest.mark.warns("NODE_IS_LOST", "BUCKET_FAILS", "bucket_folder_gone"),
+]

@@ -11,7 +11,7 @@ from .site import Site, running_site
 
 @pytest.fixture(scope="session")
 def site(work: Path) -> Iterator[Site]:
-    with running_site(work / "faulty/plain") as site:
+    with running_site(work / "nodes/plain") as site:
         yield site
 
 

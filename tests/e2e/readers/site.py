@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from lab import complaints
 from lab.init_files import admin_variables
 from lab.loopback import HOST, free_port
 from lab.node import Node
@@ -114,13 +113,12 @@ class Site:
 
 
 @contextmanager
-def running_site(folder: Path, *flags: str, warns: str = complaints.NODE_IS_LOST) -> Iterator[Site]:
+def running_site(folder: Path, *flags: str) -> Iterator[Site]:
     site = Site(folder, flags)
     try:
         for node in site.nodes:
             site.start(node)
         yield site
-        assert not complaints.unexpected([node.folder / "node.log" for node in site.nodes], [warns])
     finally:
         for node in site.nodes:
             if node.is_running:

@@ -32,7 +32,7 @@ def test_in_a_browser(site: Site, failed: str, work: Path) -> None:
 
 
 def test_a_sign_out_counts_at_once_on_every_node_and_after_a_restart(work: Path) -> None:
-    with running_site(work / "faulty/sessions") as site:
+    with running_site(work / "nodes/sessions") as site:
         values = [site.secret, site.token("admin/a")]
         ended, others = [site.sign_in(value) for value in values], [site.sign_in(value) for value in values]
         for session in ended:
@@ -49,7 +49,7 @@ def test_a_sign_out_counts_at_once_on_every_node_and_after_a_restart(work: Path)
 
 
 def test_without_the_bucket_a_sign_out_says_what_stays(work: Path) -> None:
-    with running_site(work / "faulty/outage", warns=".") as site:
+    with running_site(work / "nodes/outage") as site:
         [tokens] = site.folder.glob("bucket/**/access/v1")
         tokens.rename(tokens.with_name("moved"))
         tokens.touch()
@@ -73,7 +73,7 @@ def test_a_share_link_stays_with_its_build(site: Site, workspace: Workspace) -> 
 
 
 def test_the_invitation_of_the_page_holds_the_ca(work: Path) -> None:
-    with running_site(work / "faulty/tls", "--tls_names=localhost") as site:
+    with running_site(work / "nodes/tls", "--tls_names=localhost") as site:
         form = urlencode({"name": "dev/ann", "server": site.admin["BBB_SERVER"]})
         [invitation] = re.findall(r"bbb_\w+@[^<\s]+", html.unescape(site.ask("/tokens", site.sign_in(site.secret), form).text))
         site.run("login", "-", stdin=invitation)
@@ -92,7 +92,7 @@ def test_the_invitation_of_the_page_holds_the_ca(work: Path) -> None:
 
 @pytest.mark.upgrade
 def test_cookies_and_links_of_the_last_release(work: Path) -> None:
-    with running_site(work / "faulty/mixed") as site:
+    with running_site(work / "nodes/mixed") as site:
         new, old = site.nodes
         old.binary = Path(os.environ["BBB_OLD_BINARY"])
         site.restart(old)

@@ -6,6 +6,4 @@ abseil instead of sleeping actions, once `scripts/setup-clients abseil` has run.
 
 import pytest
 
-from lab.complaints import NODE_IS_LOST
-
-pytestmark = [pytest.mark.release, pytest.mark.tools("bazel"), pytest.mark.warns(NODE_IS_LOST)]
+pytestmark = [pytest.mark.release, pytest.mark.tools("bazel"), pytest.mark.warns("NODE_IS_LOST")]

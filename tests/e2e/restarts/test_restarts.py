@@ -10,7 +10,6 @@ import pytest
 from lab.balancer import balancer
 from lab.buckets import Folder
 from lab.cluster import Cluster, agree
-from lab.complaints import BUCKET_FAILS
 from lab.processes import mount_tmpfs, serving
 from lab.settings import rounds
 from lab.tasks import wait_until
@@ -31,8 +30,8 @@ async def test_each_node_restarts_during_a_build(cluster: Cluster, work: Path, s
                 await restart(cluster, node)
 
 
-@pytest.mark.warns("Bucket folder disappeared|File system filled up|Killing an action .* disk was full")
-@pytest.mark.warns(BUCKET_FAILS)
+@pytest.mark.warns("bucket_folder_gone", "DISK_IS_FULL", "action_writes_too_much")
+@pytest.mark.warns("BUCKET_FAILS")
 async def test_a_build_survives_the_faults_of_machines(cluster: Cluster, folder_bucket: Folder, work: Path) -> None:
     os.mkfifo(pipe := work / "log.fifo")
     entry = cluster.new_node(2)

@@ -21,7 +21,7 @@ from lab.tasks import wait_until
 
 from .builds import building, progresses, restart
 
-pytestmark = [pytest.mark.upgrade, pytest.mark.warns("a client without any credential can")]
+pytestmark = [pytest.mark.upgrade, pytest.mark.warns("policy_mistake", "without_id")]
 OLD_BINARY = Path(os.environ.get("BBB_OLD_BINARY", "")).resolve()
 REFUSED_BINARY = Path(os.environ.get("BBB_REFUSED_BINARY", "")).resolve()
 TOKEN = "bbb_worker"
@@ -79,7 +79,7 @@ async def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(cluster: Clust
 
 
 @pytest.mark.parametrize("write_back", [False, True])
-@pytest.mark.warns("no --secret_key|(packet|node) refused|Refused a (node|member list entry)")
+@pytest.mark.warns("without_id", "NODE_IS_FOREIGN")
 async def test_nodes_without_a_key_form_two_clusters_until_all_are_upgraded(cluster: Cluster, ledger: Ledger, work: Path) -> None:
     cluster.flags.remove(cluster.key_flag)
     cluster.binary = OLD_BINARY
@@ -111,7 +111,7 @@ async def test_nodes_without_a_key_form_two_clusters_until_all_are_upgraded(clus
     await assert_opens_whole(cluster, ledger)
 
 
-@pytest.mark.warns("Refused a node")
+@pytest.mark.warns("without_id", "NODE_IS_FOREIGN")
 async def test_an_older_node_is_refused_and_its_disk_and_bucket_open_whole(cluster: Cluster, ledger: Ledger) -> None:
     cluster.binary = REFUSED_BINARY
     old = await cluster.add_nodes(2, 2)

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from lab.cluster import Cluster
-from lab.complaints import NODE_IS_LOST, STOPS_AT_ONCE
 from lab.node import Node
 from lab.runners import SHORT_HOLD, Checkout, RunningCall, show
 from lab.settings import BINARY
@@ -85,7 +84,7 @@ async def test_a_stopping_worker_finishes_its_call_and_takes_no_other(
     await stopping.exited(60)
 
 
-@pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
+@pytest.mark.warns("NODE_IS_LOST", "stopping_at_once")
 @pytest.mark.parametrize("kind", ["single node", "leader", "external worker"])
 async def test_a_stopping_worker_serves_its_ci_job_and_takes_no_other(
     cluster: Cluster, policy: Path, work: Path, gates: Path, kind: str
@@ -119,7 +118,7 @@ async def test_a_stopping_worker_serves_its_ci_job_and_takes_no_other(
             await ours.shell("test -e generated")
             assert await has_queued(node, 1)
     await stopping.stop(60)
-    assert STOPS_AT_ONCE in stopping.log()
+    assert "Stopping at once" in stopping.log()
 
 
 async def test_a_worker_stops_once_the_hold_of_its_ci_job_is_over(cluster: Cluster, work: Path, gates: Path) -> None:
@@ -148,7 +147,7 @@ async def test_a_stop_waits_for_no_step_of_a_developer_or_on_a_preemptible_worke
     await node.stop(60)
 
 
-@pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
+@pytest.mark.warns("NODE_IS_LOST", "stopping_at_once")
 async def test_a_node_waits_for_the_calls_of_its_clients_and_external_workers(
     cluster: Cluster, policy: Path, work: Path, gates: Path
 ) -> None:
@@ -197,7 +196,7 @@ async def test_a_call_that_starts_during_the_wait_outlasts_the_restart_of_its_no
     assert (ended.code, ended.stdout) == (0, "ended\n"), ended.stderr
 
 
-@pytest.mark.warns(f"{NODE_IS_LOST}|{STOPS_AT_ONCE}")
+@pytest.mark.warns("NODE_IS_LOST", "stopping_at_once")
 async def test_systemd_is_told_of_the_wait_and_a_second_signal_ends_it(cluster: Cluster, work: Path, gates: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as systemd:
         systemd.bind(str(gates / "notify"))

@@ -6,6 +6,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from lab.cluster import Cluster
 from lab.node import Node
 from lab.runners import Checkout, RunningCall
@@ -80,6 +82,7 @@ async def test_a_worker_with_a_call_is_not_offered_for_removal(cluster: Cluster,
         assert (await call.end()).code == 0
 
 
+@pytest.mark.warns("mixed_sandboxes")
 async def test_a_step_waits_for_the_worker_that_holds_its_runner(cluster: Cluster, work: Path, gates: Path) -> None:
     worker = await cluster.add_node(1, f"--sandbox_folder={gates}")
     checkout = Checkout(work / "checkout", worker.url)

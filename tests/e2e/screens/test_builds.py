@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from lab.complaints import NODE_IS_LOST
 from lab.machine import add_bazel
 from lab.processes import run
 from lab.tasks import wait_until
@@ -140,7 +139,7 @@ async def test_a_reused_id_keeps_each_attempt_and_takes_no_action_of_another_ide
     assert (after["build"]["identity"], after["build"]["actions"]["executed"]) == ("token:dev/dan", 2)
 
 
-@pytest.mark.warns(NODE_IS_LOST)
+@pytest.mark.warns("NODE_IS_LOST")
 async def test_an_action_links_to_its_node_until_that_is_lost(site: Site) -> None:
     tab, bazel = site.tab, await bazel_of(site)
     build = await bazel("test", "//:crash_test")

@@ -3,13 +3,12 @@
 import pytest
 
 from lab.call_pages import page
-from lab.complaints import NODE_IS_LOST
 from lab.tasks import wait_until
 
 from .site import Site
 
 
-@pytest.mark.warns("token")
+@pytest.mark.warns("token_expiring")
 async def test_an_expired_token_says_nothing_about_the_nodes(site: Site) -> None:
     token = await site.token("ci/old", "--expires_in=1s")
 
@@ -26,7 +25,7 @@ async def test_an_expired_token_says_nothing_about_the_nodes(site: Site) -> None
     await site.tab.inspect("nodes")
 
 
-@pytest.mark.warns(NODE_IS_LOST)
+@pytest.mark.warns("NODE_IS_LOST")
 async def test_a_lost_node_is_named_as_soon_as_the_status_names_it(site: Site) -> None:
     site.nodes[0].kill()
 

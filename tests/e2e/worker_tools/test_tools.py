@@ -119,7 +119,7 @@ async def test_commands_that_span_an_update_see_the_new_files_and_give_no_hit(cl
     assert await client.look_up(script(waits_for_update)) is None
 
 
-@pytest.mark.warns("a client without any credential")
+@pytest.mark.warns("policy_mistake")
 async def test_results_outlive_all_machines_only_if_the_new_ones_are_equal(cluster: Cluster, work: Path) -> None:
     tokens = f'[tokens]\nworker = "{hashlib.sha256(b"bbb_worker").hexdigest()}"\n'
     rules = '[[rule]]\ntoken = "worker"\nrights = ["work"]\n[[rule]]\nanyone = true\nrights = ["execute", "pages"]\n'
@@ -185,7 +185,7 @@ async def test_three_workers_are_updated_one_by_one_under_bazel(cluster: Cluster
 
 
 @pytest.mark.tools("registry", "small-image")
-@pytest.mark.warns("Failed to confirm a tag")
+@pytest.mark.warns("tag_unconfirmed")
 async def test_results_follow_a_tag_and_the_default_image(cluster: Cluster, work: Path) -> None:
     cluster.environment |= {"BBB_TEST_TAG_SPEEDUP": "300"}
     with running_registry(work / "registry") as registry:

@@ -2,6 +2,4 @@
 
 import pytest
 
-from lab.complaints import BUCKET_FAILS, NODE_IS_LOST
-
-pytestmark = [pytest.mark.punctual, pytest.mark.warns(NODE_IS_LOST), pytest.mark.warns(BUCKET_FAILS)]
+pytestmark = [pytest.mark.punctual, pytest.mark.warns("NODE_IS_LOST", "BUCKET_FAILS")]

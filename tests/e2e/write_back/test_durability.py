@@ -19,7 +19,7 @@ from .site import TIMEOUT_S, Site
 pytestmark = pytest.mark.release
 
 COUNT = 10
-DAMAGES_FILES = pytest.mark.warns("Deleted a damaged file|Dropped a pending write-back")
+DAMAGES_FILES = pytest.mark.warns("file_damaged", "files_deleted", "write_back_dropped")
 
 
 def damage_queue(node: Node, change: Callable[[bytes], bytes]) -> None:
