@@ -121,8 +121,10 @@ fn flag_error(error: &clap::Error) -> FlagError {
     // Clap names the flag as the help does: `--port <PORT>` or `--compress[=<BOOL>]`.
     let usage = context(ContextKind::InvalidArg);
     let flag = usage.trim_start_matches('-').split([' ', '[']).next().unwrap_or_default();
-    let value = refusal.shown.clone().unwrap_or_else(|| context(ContextKind::InvalidValue));
-    FlagError::value(flag, &value, &refusal.advice)
+    let value = context(ContextKind::InvalidValue);
+    // Any value may be a URL with a password.
+    let shown = if refusal.is_secret { "..." } else { bbb_platform::redacted("", &value) };
+    FlagError::value(flag, shown, &refusal.advice)
 }
 
 /// All subcommands and flags, with those of a node also below the subcommands that take them.

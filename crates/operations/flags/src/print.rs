@@ -3,10 +3,16 @@
 
 use bbb_bucket::{BucketLocation, CloudVariable};
 use bbb_platform::decimal::format_bytes;
+use bbb_sandbox::Mode;
 use clap::CommandFactory as _;
 
 use super::{
-    machine::Machine, raw::Flags, settings::Settings, sources::RawSetting, spec,
+    machine::Machine,
+    raw::Flags,
+    settings::Settings,
+    sources::RawSetting,
+    spec,
+    subcommand::{Subcommand, WORKER_FLAGS},
     units::format_duration,
 };
 
@@ -30,10 +36,11 @@ pub fn describe(flags: &Flags, settings: &Settings, machine: &Machine) -> String
     for RawSetting { name, value, origin } in &sources.library_variables {
         lines.push(format!("# From {origin}:\n{name}={}", without_secret(name, value)));
     }
+    let is_worker = matches!(flags.subcommand, Some(Subcommand::Worker(_)));
     let mut defaults = vec!["\n# Defaults:".to_owned()];
     for flag in spec::flags_of(&Flags::command()) {
         let name = &*flag.name;
-        if sources.find(name).is_some() {
+        if sources.find(name).is_some() || is_worker && !WORKER_FLAGS.contains(&name) {
             continue;
         }
         let is_from_aws = name == "endpoint" || name == "region" && machine.aws_region.is_some();
@@ -58,6 +65,8 @@ fn effective_value(flag: &str, settings: &Settings, machine: &Machine) -> Option
         |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
     Some(match flag {
         "listen" => settings.listen.ip().to_string(),
+        "worker_slots" if settings.has_auto_slots => "auto".to_owned(),
+        "sandbox" if settings.sandbox == Mode::Namespaces => "namespaces".to_owned(),
         "cache_dir" => settings.cache_dir.display().to_string(),
         "cache_size" => format_bytes(settings.cache_size_bytes),
         "memory" => format_bytes(settings.memory_bytes),

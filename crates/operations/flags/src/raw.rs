@@ -24,7 +24,7 @@ use super::{
     subcommand::Subcommand,
     values::{
         self, BooleanFlag as _, LogFormat, RequiredHeader, SandboxNetwork, Slots, WebUiMode,
-        WebhookUrl, choice, count, parsed, parsed_address,
+        WebhookUrl, choice, count, parsed,
     },
 };
 
@@ -260,7 +260,7 @@ pub struct Flags {
     /// Restrict images to this registry or HOST/REPOSITORY, which may be private, repeatable
     /// [default: those of every public host]
     #[arg(long, value_name = "HOST", help_heading = ACCESS,
-          value_parser = parsed_address::<AllowedImages>)]
+          value_parser = parsed::<AllowedImages>)]
     pub allowed_images: Vec<AllowedImages>,
     /// Refuse images that are named by a tag
     #[arg(long, help_heading = ACCESS, boolean = false)]
@@ -310,7 +310,7 @@ pub struct Flags {
     /// Server that is asked before a registry, like docker.io=https://mirror.example.com,
     /// repeatable [default: none]
     #[arg(long, value_name = "HOST=URL", help_heading = ACTIONS,
-          value_parser = parsed_address::<Mirror>)]
+          value_parser = parsed::<Mirror>)]
     pub registry_mirror: Vec<Mirror>,
     /// Device that actions may ask for with the platform property sandbox-device, repeatable
     /// [default: none]

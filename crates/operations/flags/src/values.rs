@@ -25,17 +25,17 @@ pub(crate) const MAX_WORKER_SLOTS: usize = 4_096;
 #[error("{advice}")]
 pub(crate) struct Refusal {
     pub(crate) advice: String,
-    /// Stands in the message for a value that may hold a secret.
-    pub(crate) shown: Option<String>,
+    /// Whether the message must leave the value out.
+    pub(crate) is_secret: bool,
 }
 
 impl Refusal {
     pub(crate) fn new(advice: impl Display) -> Self {
-        Self { advice: advice.to_string(), shown: None }
+        Self { advice: advice.to_string(), is_secret: false }
     }
 
     pub(crate) fn of_secret(advice: impl Display) -> Self {
-        Self { shown: Some("...".to_owned()), ..Self::new(advice) }
+        Self { is_secret: true, ..Self::new(advice) }
     }
 }
 
@@ -113,12 +113,6 @@ pub(crate) fn parsed<T: FromStr<Err: Display>>(text: &str) -> Result<T, Refusal>
     text.parse().map_err(Refusal::new)
 }
 
-/// The same for a value that may have credentials in it, as a URL can.
-pub(crate) fn parsed_address<T: FromStr<Err: Display>>(text: &str) -> Result<T, Refusal> {
-    let shown = Some(bbb_platform::redacted("", text).to_owned());
-    parsed(text).map_err(|refusal| Refusal { shown, ..refusal })
-}
-
 pub(crate) fn port(min: u16) -> impl Fn(&str) -> Result<u16, Refusal> + Clone {
     move |text| {
         let port = text.parse().ok().filter(|port| *port >= min && !text.starts_with('+'));
@@ -152,7 +146,8 @@ pub(crate) fn slots(text: &str) -> Result<Slots, Refusal> {
     if text.trim().eq_ignore_ascii_case("auto") {
         return Ok(Slots::Auto);
     }
-    count(0..=MAX_WORKER_SLOTS)(text).map(Slots::Fixed)
+    let count = count(0..=MAX_WORKER_SLOTS)(text);
+    count.map(Slots::Fixed).map_err(|refusal| Refusal::new(format!("{refusal}, or auto")))
 }
 
 pub(crate) fn sandbox_network(text: &str) -> Result<SandboxNetwork, Refusal> {

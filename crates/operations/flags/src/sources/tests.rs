@@ -110,6 +110,16 @@ fn the_printed_settings_show_origins_and_hide_secrets() {
 }
 
 #[test]
+fn the_printed_defaults_of_a_worker_are_its_own() {
+    let flags = parse(&["worker", "--cache_dir=/var/cache/b"], &[], b"").unwrap();
+    let settings =
+        Settings::resolve_for_worker(&flags, &Machine { cores: 2, ..Machine::default() });
+    let text = crate::describe(&flags, &settings.unwrap(), &Machine::default());
+    assert!(text.contains("# worker_slots: auto\n") && text.contains("# sandbox: namespaces\n"));
+    assert!(!text.contains("# port:"), "{text}");
+}
+
+#[test]
 fn values_that_a_shell_would_expand_get_a_note_without_the_value() {
     for (line, expected) in [
         ("BBB_BUCKET=s3://builds/hunter  # prod", Some("has a comment")),
