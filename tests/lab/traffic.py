@@ -8,7 +8,7 @@ from typing import NamedTuple
 DOLLARS_PER_REQUEST = {"PUT": 5e-6, "COPY": 5e-6, "LIST": 5e-6, "GET": 4e-7, "HEAD": 4e-7, "DELETE": 0.0}
 READS = ("GET", "HEAD", "LIST")
 # The areas that no cache call waits for. Any other area counts as the cache's, so that a new one is never left out.
-BACKGROUND_AREAS = ("access", "changed", "insight", "log", "members", "meta", "scheduler")
+BACKGROUND_AREAS = ("access", "changed", "insight", "log", "members", "meta", "scheduler", "tools")
 
 
 class Request(NamedTuple):
@@ -23,7 +23,7 @@ class Request(NamedTuple):
 
     @property
     def area(self) -> str:
-        """The part of the bucket: packs, index, state, changed, meta, insight or members."""
+        """The part of the bucket: packs, index, state, changed, meta, insight, tools or members."""
         if not self.key and self.kind == "GET":
             return "meta"  # A setting of the bucket.
         match self.key.split("/")[1:]:

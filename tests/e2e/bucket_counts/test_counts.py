@@ -54,8 +54,10 @@ async def test_an_action_needs_few_writes_and_a_hit_no_request(cluster: SlowClus
 
     hits_began = time.time()
     assert await count_hits(cluster, front) == CHAIN_LENGTH
-    # Nodes renew their registrations in `state` on a timer.
-    assert list(without_spot_checks(await cluster.bucket.traffic(hits_began), began).of_cache().outside("state")) == []
+    during_hits = without_spot_checks(await cluster.bucket.traffic(hits_began), began)
+    # On timers, nodes renew their registrations in `state`, and exchange the inventory of the tools that the actions have used.
+    assert list(during_hits.of_cache().outside("state")) == []
+    assert len(during_hits.in_area("tools")) < CHAIN_LENGTH
 
 
 async def test_with_write_back_another_node_serves_the_hits(cluster: SlowCluster) -> None:

@@ -107,7 +107,8 @@ async def test_commands_that_span_an_update_see_the_new_files_and_give_no_hit(cl
     client, job = cluster.client(node), Checkout(work / "origin", node.url)
     job.environment["BBB_JOB"] = "1"
     await job.shell("cat /opt/sdk/lib/version; our-cc")
-    waits_for_update = "until grep -q new /opt/sdk/lib/version; do sleep 0.$((1)); done; our-cc"
+    # The overlays of /opt and /usr are refreshed one after the other.
+    waits_for_update = "until grep -q new /opt/sdk/lib/version && our-cc | grep -q new; do sleep 0.$((1)); done; our-cc"
     spanning = asyncio.create_task(output(client, script(waits_for_update)))
     await wait_until("the action runs", lambda: node.runs("sleep 0.1"), 60)
 
