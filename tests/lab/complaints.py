@@ -19,14 +19,15 @@ GROUPS = {
     # Another node is dead, frozen or cut off.
     "NODE_IS_LOST": f"""{_WORK_FAILS} machine_missing no_peers node_unreachable no_worker node_alone node_not_admitted
         node_does_not_answer attach_failed task_waited_too_long report_dropped name_taken name_disputed announcement_failed
-        sender_refused""",
+        sender_refused refused_actions""",
     "BUCKET_FAILS": f"""{_WORK_FAILS} bucket_failing bucket_upkeep_failed making_space_failed mark_renewal_failed member_list_failed
         write_back_failed write_back_set_aside write_backs_pending tasks_outlast_shutdown tokens_unreadable cutoff_unreadable
         cold_tools_unreadable log_store_failed log_index_write_failed log_journal_write_failed events_spooled rows_lost_at_exit
         tool_cache_unavailable image_record_failed""",
     "BUCKET_IS_DAMAGED": f"""{_WORK_FAILS} bucket_damaged item_damaged pack_unreadable object_damaged objects_lost record_deleted
         records_deleted""",
-    "DISK_IS_FULL": f"{_WORK_FAILS} disk_full disk_nearly_full file_system_full local_write_failed write_back_bypassed",
+    "DISK_IS_FULL": f"""{_WORK_FAILS} disk_full disk_nearly_full disk_failing file_system_full local_write_failed write_back_bypassed
+        snapshot_write_failed events_dropped""",
     # The worker is taken out of service.
     "WORKER_FAILS": f"{_WORK_FAILS} worker_failing worker_out unfit",
     # A node has another key, bucket or cluster name.
