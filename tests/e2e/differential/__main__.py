@@ -62,7 +62,6 @@ async def main(places: Places, tools: Sequence[type[Subject]], edits: Sequence[E
     policy = places.work / "policy.toml"
     policy.write_text(POLICY)
     flags = [f"--policy={policy}", f"--sandbox_folder={places.gates}", *FLAGS]
-    # Under this name the nodes may warn, as they do of slow peers on a busy machine.
     async with new_cluster(Setup(places.binary, folder=places.work), "nodes", *flags) as cluster:
         nodes = await cluster.add_nodes(0, 2, 2)
         worker_flags = [f"--sandbox_folder={places.gates}", PERSISTENT_WORKERS]

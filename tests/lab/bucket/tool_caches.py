@@ -21,7 +21,6 @@ FOLDERS = ["ac", "cas", "ccache", "sccache", "gradle", "v8/artifacts", "v1/cache
 
 
 async def main(setup: Setup) -> None:
-    # Under this name, its nodes may warn of the connections that they refuse.
     async with new_cluster(setup, "nodes") as cluster:
         first, second = await cluster.add_nodes(0, 0)
         await count_misses(cluster, first, second)
