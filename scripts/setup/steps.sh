@@ -18,7 +18,7 @@ get_bazel() {
     "common '--inject_repository=com_google_googletest=$clients/googletest'"
 }
 
-# The tests start Bazel's server about a hundred times. With an archive of its classes, a first build takes a third less CPU time.
+# Many tests start a Bazel server. With an archive of its classes, a first build takes a third less CPU time.
 # shellcheck disable=SC2034 # read by scripts/bazel.sh
 archive_classes() {
   local bazel_version=9 bazel_short_lived=yes bazel_used=/dev/null
