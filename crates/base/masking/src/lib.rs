@@ -74,7 +74,7 @@ impl Secrets {
         if patterns.is_empty() {
             return Self(None);
         }
-        // The default for few patterns is a table, which takes 500 times the size of long ones.
+        // The default for few patterns is a table, which takes far more memory for long ones.
         let kind = Some(AhoCorasickKind::ContiguousNFA);
         // The values come in requests and commands, whose sizes are limited to megabytes.
         let automaton = AhoCorasick::builder().kind(kind).build(&patterns).expect("few states");

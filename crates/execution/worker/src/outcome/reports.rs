@@ -30,26 +30,27 @@ impl PreparedAction {
         }
         let copies = self.folder.blobs();
         fs::create_dir_all(&copies)?;
+        let in_reports = Secrets::new(&secrets, Extent::Parts);
+        // Coverage data lists source files, whose paths may share a name with a secret URL.
+        let in_coverage = Secrets::new(&secrets, Extent::WholeValues);
         for (index, output) in outputs.iter_mut().enumerate() {
             if let OutputFile::Created(path) = output
                 && let Some(report) = open_if_text(path)?
             {
-                let extent = self.mask_extent(path);
+                let search = if self.is_coverage(path) { &in_coverage } else { &in_reports };
                 *path = copies.join(format!("masked-{index}"));
-                Secrets::new(&secrets, extent).copy(report, File::create_new(path)?)?;
+                search.copy(report, File::create_new(path)?)?;
             }
         }
         Ok(())
     }
 
-    /// Coverage data lists source files, whose paths may share a name with a secret URL.
-    fn mask_extent(&self, output: &Path) -> Extent {
-        let is_coverage = self.loaded.command.environment.iter().any(|(name, value)| {
+    fn is_coverage(&self, output: &Path) -> bool {
+        self.loaded.command.environment.iter().any(|(name, value)| {
             COVERAGE_VARIABLES.contains(&name.as_str())
                 && !value.is_empty()
                 && output.ancestors().any(|path| path.ends_with(value))
-        });
-        if is_coverage { Extent::WholeValues } else { Extent::Parts }
+        })
     }
 }
 
