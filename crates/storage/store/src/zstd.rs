@@ -1,11 +1,14 @@
 //! zstd compression and decompression (RFC 8878) in bounded memory, for the stores and gRPC
 //! services.
 
-use std::io;
+use std::{cell::RefCell, io};
 
 use bytes::{Buf as _, Bytes};
 use futures::{StreamExt as _, stream, stream::BoxStream};
-use zstd::stream::raw::{DParameter, Decoder, Encoder, InBuffer, Operation, OutBuffer};
+use zstd::{
+    bulk::{Compressor, Decompressor},
+    stream::raw::{DParameter, Decoder, Encoder, InBuffer, Operation, OutBuffer},
+};
 
 /// The compression level: the fastest that still achieves most of the size reduction.
 pub const LEVEL: i32 = 1;
@@ -16,6 +19,13 @@ const MAX_WINDOW_LOG: u32 = 25;
 
 /// The maximum input and output per step, which takes well under a millisecond.
 const PIECE_BYTES: usize = 128 << 10;
+
+thread_local! {
+    // A new context asks the processor for its features. In a virtual machine that takes longer
+    // than the work on a small blob.
+    static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
 
 /// A byte stream with the caller's error type.
 pub type ByteStream<E> = BoxStream<'static, Result<Bytes, E>>;
@@ -49,7 +59,10 @@ pub fn encode<E: Send + 'static>(
 /// # Errors
 /// If zstd cannot allocate memory.
 pub fn encode_bytes(data: &[u8]) -> io::Result<Bytes> {
-    zstd::bulk::compress(data, LEVEL).map(Bytes::from)
+    COMPRESSOR.with_borrow_mut(|compressor| {
+        compressor.set_compression_level(LEVEL)?;
+        compressor.compress(data).map(Bytes::from)
+    })
 }
 
 /// Decodes a buffer to exactly `size_bytes` bytes.
@@ -58,7 +71,8 @@ pub fn encode_bytes(data: &[u8]) -> io::Result<Bytes> {
 /// If the data is not valid zstd or decodes to another size.
 pub fn decode_bytes(data: &[u8], size_bytes: usize) -> io::Result<Bytes> {
     let mut decoded = vec![0; size_bytes];
-    let count = zstd::bulk::decompress_to_buffer(data, &mut decoded)?;
+    let count = DECOMPRESSOR
+        .with_borrow_mut(|decompressor| decompressor.decompress_to_buffer(data, &mut decoded))?;
     if count == size_bytes {
         Ok(decoded.into())
     } else {
