@@ -1,5 +1,5 @@
-//! A work queue that runs blocking jobs in batches on a few threads, for small writes (`writers`)
-//! and for SIMD hashing (`hashing`).
+//! A work queue that runs blocking jobs in batches on a few threads, for small writes (`writers`),
+//! the files of write-back (`queue`) and SIMD hashing (`hashing`).
 //!
 //! Waking a thread costs about as much as writing a small file. A thread therefore keeps running
 //! while jobs are queued, and another starts only when a whole batch is waiting.

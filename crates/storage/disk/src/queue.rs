@@ -18,13 +18,29 @@ use bbb_store::{
 };
 use bbb_sync::lock;
 use futures::future::BoxFuture;
+use tokio::sync::oneshot;
 
 use self::folder::QueueFolder;
-use crate::{Disk, instance::DiskInstance, layout::FileKind, links::Linkable};
+use crate::{
+    Disk,
+    batcher::{BATCH_COST, Batcher, JobReceiver},
+    instance::DiskInstance,
+    layout::FileKind,
+    links::Linkable,
+    read::read_from_kernel_caches,
+};
+
+/// A thread replies after this many changes of the folder.
+const CHANGES_PER_BATCH: usize = 64;
+
+/// Changes the folder, and returns the reply to its caller. Both block.
+type FolderChange = Box<dyn FnOnce() -> Reply + Send>;
+type Reply = Box<dyn FnOnce()>;
 
 pub(super) struct DiskQueue {
     disk: Arc<Disk>,
     folder: Arc<QueueFolder>,
+    changes: Batcher<FolderChange>,
     /// The entries of the previous process, until they are resumed.
     leftovers: Mutex<Vec<QueueEntry>>,
 }
@@ -37,7 +53,12 @@ impl DiskQueue {
             QueueFolder::open(path).map_err(|error| Error::unavailable(what, error))
         });
         let (folder, leftovers) = opening.await?;
-        Ok(Self { disk: Arc::clone(disk), folder: Arc::new(folder), leftovers: leftovers.into() })
+        Ok(Self {
+            disk: Arc::clone(disk),
+            folder: Arc::new(folder),
+            changes: Batcher::new(run_batch),
+            leftovers: leftovers.into(),
+        })
     }
 
     async fn pin(&self, instance: &InstanceName, digest: Digest) -> Result<Linkable> {
@@ -82,8 +103,8 @@ impl DiskQueue {
         }
     }
 
-    /// Numbers an entry, has `write` create its file, and passes it to `added`, all in one blocking
-    /// call.
+    /// Numbers an entry, has `write` create its file, and passes it to `added`. That goes on if
+    /// this call is cancelled.
     async fn add(
         &self,
         (instance, kind, digest): (&InstanceName, EntryKind, Digest),
@@ -92,15 +113,39 @@ impl DiskQueue {
     ) -> Result<()> {
         let folder = Arc::clone(&self.folder);
         let instance = instance.clone();
-        blocking("writing back", move || {
+        let add = move || {
             let entry = folder.entry(&instance, kind, digest);
-            let space = write(&folder, &entry)?;
-            if !added(entry.clone(), space) {
-                folder.remove(&entry);
+            let written = write(&folder, &entry);
+            move || {
+                if !added(entry.clone(), written?) {
+                    folder.remove(&entry);
+                }
+                Ok(())
             }
-            Ok(())
-        })
-        .await
+        };
+        self.in_batch(add).await?
+    }
+
+    /// Runs `change` on a blocking thread, and the function that it returns after the whole batch.
+    async fn in_batch<T: Send + 'static, F: FnOnce() -> T + 'static>(
+        &self,
+        change: impl FnOnce() -> F + Send + 'static,
+    ) -> Result<T> {
+        let (sender, replied) = oneshot::channel();
+        let job = move || -> Reply {
+            let finish = change();
+            Box::new(move || drop(sender.send(finish())))
+        };
+        self.changes.submit(Box::new(job), BATCH_COST / CHANGES_PER_BATCH).await;
+        replied.await.map_err(|error| Error::unavailable("writing back", io::Error::other(error)))
+    }
+}
+
+/// Replies after the whole batch, so that the runtime is woken once.
+fn run_batch(changes: &mut JobReceiver<FolderChange>) {
+    let replies = Vec::from_iter(changes.take(BATCH_COST).into_iter().map(|change| change()));
+    for reply in replies {
+        reply();
     }
 }
 
@@ -160,7 +205,11 @@ impl QueueStore for DiskQueue {
     }
 
     async fn read_blob(&self, entry: &QueueEntry) -> io::Result<Source> {
-        open_as_source(entry.digest, self.folder.path(entry)).await
+        let path = self.folder.path(entry);
+        match read_from_kernel_caches(&path, entry.digest.size_bytes()) {
+            Some(bytes) => Ok(bytes.into()),
+            None => open_as_source(entry.digest, path).await,
+        }
     }
 
     async fn read_result(&self, entry: &QueueEntry) -> io::Result<Option<ActionResult>> {
@@ -172,8 +221,12 @@ impl QueueStore for DiskQueue {
     async fn remove(&self, entry: &QueueEntry) {
         let folder = Arc::clone(&self.folder);
         let entry = entry.clone();
+        let remove = move || {
+            folder.remove(&entry);
+            || ()
+        };
         // Fails only when the runtime shuts down. The next process then uploads the entry again.
-        let _ = bbb_sync::spawn_blocking(move || folder.remove(&entry)).await;
+        let _ = self.in_batch(remove).await;
     }
 
     fn location(&self, entry: &QueueEntry) -> String {

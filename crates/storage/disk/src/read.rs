@@ -170,3 +170,13 @@ impl Disk {
         }
     }
 }
+
+/// The first `size_bytes` of a small file, if reading them needs nothing but the kernel's caches.
+pub(super) fn read_from_kernel_caches(path: &Path, size_bytes: u64) -> Option<Bytes> {
+    if size_bytes > SMALL_BLOB_BYTES {
+        return None;
+    }
+    let mut bytes = vec![0; size_bytes as usize];
+    let count = os::read_cached(&os::open_cached(path)?, &mut bytes)?;
+    (count == bytes.len()).then(|| bytes.into())
+}

@@ -17,9 +17,8 @@ use super::{
 /// The memory for the small entries that are being uploaded.
 const SMALL_UPLOADS_BYTES: u64 = 16 << 20;
 
-/// How many small entries are read from the disk at once, and how many entries are removed at once.
-/// Each takes a thread, and a read also an open file.
-const MAX_FILE_CALLS: usize = 16;
+/// How many small entries are read from the disk at once. Each may take a thread and an open file.
+const MAX_READS: usize = 16;
 
 /// An entry whose file has a media error is dropped after this many failures, so that clients
 /// upload it again.
@@ -72,16 +71,11 @@ pub(super) struct AttemptLimits {
     /// Acquired before `memory`, and released before the upload.
     reads: Semaphore,
     memory: Budget,
-    removals: Semaphore,
 }
 
 impl Default for AttemptLimits {
     fn default() -> Self {
-        Self {
-            reads: Semaphore::new(MAX_FILE_CALLS),
-            memory: Budget::new(SMALL_UPLOADS_BYTES),
-            removals: Semaphore::new(MAX_FILE_CALLS),
-        }
+        Self { reads: Semaphore::new(MAX_READS), memory: Budget::new(SMALL_UPLOADS_BYTES) }
     }
 }
 
@@ -90,17 +84,17 @@ impl WriteBackQueue {
     pub(super) async fn attempt(
         self: Arc<Self>,
         entry: QueueEntry,
-        target: UploadTarget,
+        target: Arc<UploadTarget>,
         limits: Arc<AttemptLimits>,
     ) -> BackingStoreHealth {
         let mut health = BackingStoreHealth::Unknown;
         match self.write(&entry, &target, &limits).await.unwrap_or_else(UploadOutcome::from) {
             UploadOutcome::Written => {
                 self.state().backlog.written += 1;
-                self.remove(&entry, &limits).await;
+                self.remove(&entry).await;
                 health = BackingStoreHealth::Up;
             }
-            UploadOutcome::Superseded => self.remove(&entry, &limits).await,
+            UploadOutcome::Superseded => self.remove(&entry).await,
             UploadOutcome::Blocked(blob) => self.state().backlog.block(&entry, blob),
             UploadOutcome::LeftToOrigin => {
                 self.state()
@@ -114,7 +108,7 @@ impl WriteBackQueue {
                     "Dropped a pending write-back that can never be uploaded; a client must upload or rebuild it. If this repeats, check the disk of --cache_dir"
                 );
                 self.state().backlog.dropped += 1;
-                self.remove(&entry, &limits).await;
+                self.remove(&entry).await;
             }
             UploadOutcome::Refused(error) => {
                 health = self.retry_later(entry, /* is_own_failure */ true, error);
@@ -256,8 +250,7 @@ impl WriteBackQueue {
         BackingStoreHealth::Unknown
     }
 
-    async fn remove(&self, entry: &QueueEntry, limits: &AttemptLimits) {
-        let _removing = limits.removals.acquire().await;
+    async fn remove(&self, entry: &QueueEntry) {
         // Delete the file before the backlog releases a newer result of the same action. Otherwise
         // a crash could leave only the older result in the queue.
         self.store.remove(entry).await;

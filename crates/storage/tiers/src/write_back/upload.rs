@@ -18,7 +18,7 @@ use bbb_digest::InstanceName;
 use bbb_lifecycle::Stop;
 use bbb_store::QueueEntry;
 use bbb_sync::{Backoff, wall_clock};
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -49,6 +49,7 @@ impl WriteBackQueue {
         let mut large = FuturesUnordered::new();
         let mut backoff = OutageBackoff::new();
         let mut flush_at = None;
+        let mut last_target: Option<Arc<UploadTarget>> = None;
         // Set once a stop is requested.
         let mut drain_deadline: Option<Instant> = None;
         loop {
@@ -67,7 +68,9 @@ impl WriteBackQueue {
                     && running.len() < limit
                     && let Some(entry) = self.take(class)
                 {
-                    let target = target(&entry.instance);
+                    last_target.take_if(|last| last.instance != entry.instance);
+                    let target = last_target.get_or_insert_with(|| target(&entry.instance).into());
+                    let target = Arc::clone(target);
                     running.push(Arc::clone(&self).attempt(entry, target, Arc::clone(&limits)));
                 }
             }
@@ -99,6 +102,10 @@ impl WriteBackQueue {
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => continue,
             };
             backoff.record(health);
+            // Small uploads end in large numbers, and need only one turn of this loop.
+            while let Some(health) = small.next().now_or_never().flatten() {
+                backoff.record(health);
+            }
         }
         self.warn_of_leftovers();
     }
