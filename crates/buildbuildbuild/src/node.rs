@@ -220,6 +220,10 @@ fn start_health(
     };
     let health = NodeHealth::start(settings, sources, &groups.services)?;
     let tier = stores.membership.as_ref().map(|membership| Arc::clone(membership.tier()));
+    if let Some(tier) = tier.clone() {
+        let listening = membership::choose_listening(tier, health.healthz.clone());
+        groups.services.spawn_until_stop("listening", listening);
+    }
     if let Some(tier) = tier.filter(|tier| tier.is_meeting()) {
         let has_list = settings.cluster.as_ref().is_some_and(|flags| flags.autojoin_s3.is_some());
         health.report_start(async move { tier.meet_others(has_list).await }, &groups.services);

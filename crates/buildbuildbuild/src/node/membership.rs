@@ -10,7 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Instant, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::Context as _;
@@ -31,12 +31,16 @@ use bbb_node_rpc::{
     assets::SharedAssets,
     work::{ClusterDispatch, MakeScheduler, PeerTransport, WorkSettings},
 };
+use bbb_port::Health;
 use bbb_registry::Registries;
 use bbb_scheduler::findings::Unfitness;
 use bbb_sync::{unix_ms, wall_clock};
-use tokio::{net::UdpSocket, sync::watch};
+use tokio::{net::UdpSocket, sync::watch, time::sleep};
 
 use crate::node::{addresses, assets::AssetForwarder, cluster_key};
+
+/// How soon a node begins to listen to pending writes after its first client.
+const CHOOSE_LISTENING_EVERY: Duration = Duration::from_secs(1);
 
 /// The cluster components of a node.
 pub(crate) struct Membership {
@@ -415,4 +419,12 @@ fn start_meetings(tier: &Arc<PeerTier>, flags: &ClusterFlags, tasks: &TaskGroup)
         tier.hold_lookups();
     }
     tasks.spawn_until_stop("pauses", Arc::clone(tier).meet_after_pauses());
+}
+
+/// Has the node hear of each pending write only while its role needs that. Never returns.
+pub(super) async fn choose_listening(tier: Arc<PeerTier>, health: Health) {
+    loop {
+        tier.choose_listening(health.has_had_clients());
+        sleep(CHOOSE_LISTENING_EVERY).await;
+    }
 }

@@ -1,6 +1,6 @@
 //! Notifies the other nodes of each pack that this node has written to the bucket, so that their
 //! index has its blobs before the client's write is acknowledged. Pending write-backs are announced
-//! in the same way (`pending.rs`). Large clusters fan out through `relay.rs`.
+//! in the same way, but only to listeners (`pending.rs`). Large clusters fan out through `relay.rs`.
 //!
 //! The periodic handshake (`introduce.rs`) subscribes two nodes to each other until well after the
 //! next handshake. It also carries each node's pack count, so a failed announcement is repaired by
@@ -21,7 +21,7 @@ use futures::future::join_all;
 use prost::Message as _;
 use tokio::time::{Instant, timeout};
 
-use crate::{CallError, Connections, call::WaitsFor, proto};
+use crate::{CallError, Connections, call::WaitsFor, pending::ListeningChanges, proto};
 
 /// Once announcements to a node have failed for this long, it gets none until the next
 /// introduction.
@@ -66,6 +66,8 @@ pub(crate) struct Subscribers {
 struct Subscription {
     /// The ID of the subscriber's own series of packs. Relay requests identify nodes by it.
     series: u64,
+    /// Says whether it gets the announcements of pending entries.
+    listening: ListeningChanges,
     /// Whether an announcement has failed since the node last got the list of pending entries.
     /// Such a node is called directly, so that it delays no relay.
     has_missed: bool,
@@ -85,7 +87,13 @@ impl Subscribers {
 
     /// Subscribes a node, or extends its subscription. Drops expired subscriptions, and those from
     /// before the node's restart.
-    pub(crate) fn add(&self, id: MemberId, series: u64, longest_pause: Duration) {
+    pub(crate) fn add(
+        &self,
+        id: MemberId,
+        series: u64,
+        listening: ListeningChanges,
+        longest_pause: Duration,
+    ) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
         nodes.retain(|known, subscription| {
@@ -96,6 +104,7 @@ impl Subscribers {
         if nodes.len() < MAX_SUBSCRIBERS {
             let subscription = Subscription {
                 series,
+                listening: previous.map_or(listening, |previous| previous.listening.max(listening)),
                 has_missed: previous.is_some_and(|it| it.has_missed),
                 until: previous.map_or(now, |it| it.until).max(now + sent_for(longest_pause)),
                 failing_since: None,
@@ -111,19 +120,25 @@ impl Subscribers {
     /// Call it before listing the pending entries for a node. Returns whether the node will hear of
     /// all later ones.
     pub(crate) fn catch_up(&self, id: &MemberId) -> bool {
-        lock(&self.nodes).get_mut(id).map(|subscription| subscription.has_missed = false).is_some()
+        let mut nodes = lock(&self.nodes);
+        let Some(subscription) = nodes.get_mut(id) else { return false };
+        subscription.has_missed = false;
+        subscription.listening.is_listening()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.nodes).is_empty()
     }
 
-    /// Returns whether all subscribers have taken the announcement.
+    /// Returns whether all subscribers that want it have taken the announcement.
     pub(crate) async fn announce_to_all(&self, request: &proto::AnnounceRequest) -> bool {
         let (now, is_relayed) = (Instant::now(), is_relayed(request));
         let (grouped, single): (Vec<_>, Vec<_>) = lock(&self.nodes)
             .iter()
             .filter(|(_, subscription)| now < subscription.until)
+            .filter(|(_, subscription)| {
+                request.position.is_some() || subscription.listening.is_listening()
+            })
             .map(|(id, subscription)| (id.clone(), *subscription))
             .partition(|(_, subscription)| is_relayed && !subscription.has_missed);
         let groups = grouped.chunks(Self::MAX_GROUP).chain(single.chunks(1));

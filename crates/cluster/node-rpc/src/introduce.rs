@@ -30,7 +30,7 @@ use crate::{
     CallError, Connections, WriteBackNodes,
     announcements::{Subscribers, relied_on_for},
     departures::on_departure,
-    pending::Listing,
+    pending::{ListeningChanges, Listing},
     proto,
     relay::Relay,
     wire,
@@ -172,6 +172,7 @@ impl Introductions {
             bucket_mark: self.mark.to_string(),
             is_writer: self.writers.is_writer(),
             position: self.bucket.position().map(Into::into),
+            listening_changes: self.writers.listening_changes().0,
         }
     }
 
@@ -209,14 +210,15 @@ impl Introductions {
         introduction: &proto::Introduction,
         longest_pause: Duration,
     ) {
+        let listening = ListeningChanges(introduction.listening_changes);
         if introduction.is_writer {
-            self.writers.add(member);
+            self.writers.add(member, listening);
         } else {
             self.writers.remove(member);
         }
         if let Some(position) = introduction.position {
             self.bucket.record_position(position.into());
-            self.subscribers.add(member.clone(), position.series, longest_pause);
+            self.subscribers.add(member.clone(), position.series, listening, longest_pause);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Makes write-back visible across the cluster: finds the blobs and results that nodes with
 //! `--write_back` (writers) have acknowledged but not yet uploaded.
 //!
-//! A writer announces each entry to all members before it acknowledges it, and lists its pending
-//! entries in each introduction. So a node has a `mirror` of every writer's keys, and a lookup
+//! A writer announces each entry to all `listeners` before it acknowledges it, and lists its pending
+//! entries in each introduction. So a listener has a `mirror` of every writer's keys, and a lookup
 //! needs no call. A writer whose mirror may be incomplete is asked instead: one that this node has
 //! just met, or whose announcement may have failed.
 //!
@@ -14,6 +14,7 @@
 //! which `placement` chooses. `meeting` holds back a node that has started or was paused.
 
 mod announcer;
+mod listeners;
 mod lookup;
 mod meeting;
 mod mirror;
@@ -42,9 +43,11 @@ use tokio::time::Instant;
 
 use self::{
     announcer::{Announced, Everybody},
+    listeners::Listener,
     mirror::{Item, Mirror},
 };
 pub(crate) use self::{
+    listeners::ListeningChanges,
     lookup::{Ask, PendingEntry, PendingLookup},
     meeting::Meeting,
     mirror::Listing,
@@ -56,6 +59,10 @@ use crate::{CallError, Connections, announcements::Subscribers, call::WaitsFor, 
 /// How long after its last introduction a writer counts although it is no member. A new node
 /// acknowledges writes before gossip has made it known everywhere.
 const NEWCOMER_QUERIED_FOR: Duration = Duration::from_secs(12);
+
+/// How long lookups ask a writer whose announcement was lost, in place of a listener. That listener
+/// gets a new list within this time.
+const DOUBTED_FOR: Duration = Duration::from_secs(15);
 
 /// The most writers; as many as gossip tracks members.
 const MAX_WRITERS: usize = 4096;
@@ -69,6 +76,9 @@ pub struct WriteBackNodes {
     pub(crate) subscribers: Arc<Subscribers>,
     pub(crate) meeting: Meeting,
     announcer: Arc<Batcher<Everybody>>,
+    /// Locked after `others`.
+    listening: Mutex<ListeningChanges>,
+    listeners: Arc<Batcher<Listener>>,
     group: TaskGroup,
     /// This node's write-back queue; unset if it has none.
     own: OnceLock<PendingEntries>,
@@ -83,6 +93,9 @@ pub struct WriteBackNodes {
 struct KnownWriter {
     writer: Arc<WriterClient>,
     mirror: Mirror,
+    /// Until then, no borrowed mirror of the node counts.
+    doubted_until: Instant,
+    listening: ListeningChanges,
     /// When the node last introduced itself.
     introduced: Instant,
     /// Whether the node has been a member. If so, it is forgotten as soon as it leaves.
@@ -94,6 +107,8 @@ impl WriteBackNodes {
     pub fn new(connections: Arc<Connections>, group: &TaskGroup) -> Arc<Self> {
         let subscribers = Subscribers::new(&connections);
         Arc::new(Self {
+            listening: Mutex::default(),
+            listeners: listeners::start(&connections, group),
             connections,
             announcer: announcer::start(&subscribers, group),
             subscribers,
@@ -130,18 +145,25 @@ impl WriteBackNodes {
     }
 
     /// Notes that a node has introduced itself as a writer.
-    pub(crate) fn add(&self, id: &MemberId) {
+    pub(crate) fn add(&self, id: &MemberId, listening: ListeningChanges) {
         let mut others = lock(&self.others);
         let introduced = Instant::now();
         // After a restart, the node's new generation has its pending entries.
         others.retain(|known, _| known.name != id.name || known.generation >= id.generation);
         if let Some(known) = others.get_mut(id) {
             known.introduced = introduced;
+            known.listening = known.listening.max(listening);
         } else if others.len() < MAX_WRITERS {
             let writer = Arc::new(WriterClient::start(&self.connections, id, &self.group));
-            let mirror = Mirror::new();
-            others
-                .insert(id.clone(), KnownWriter { writer, mirror, introduced, was_member: false });
+            let known = KnownWriter {
+                writer,
+                mirror: Mirror::new(),
+                doubted_until: introduced,
+                listening,
+                introduced,
+                was_member: false,
+            };
+            others.insert(id.clone(), known);
         }
     }
 
@@ -150,7 +172,7 @@ impl WriteBackNodes {
         lock(&self.others).remove(id);
     }
 
-    /// Tells all members that an entry is pending on the nodes of these names.
+    /// Tells all listeners that an entry is pending on the nodes of these names.
     pub(crate) async fn announce(
         &self,
         holders: Vec<Arc<str>>,
@@ -166,6 +188,11 @@ impl WriteBackNodes {
 
     /// Receives another node's [`Self::announce`].
     pub(crate) fn record_announced(&self, lists: &[proto::PendingList]) {
+        // A relay passes a whole round to each of its recipients, but no list would ever clear the
+        // mirrors of a quiet node.
+        if !self.is_listening() {
+            return;
+        }
         for list in lists {
             let mut others = lock(&self.others);
             let room = room(&others);
@@ -192,6 +219,9 @@ impl WriteBackNodes {
         subscribed: Range<Instant>,
     ) -> Listing {
         let mut others = lock(&self.others);
+        if !self.is_listening() {
+            return Listing::Taken;
+        }
         let room = room(&others);
         others
             .get_mut(id)
@@ -202,6 +232,14 @@ impl WriteBackNodes {
     pub(crate) fn stop_relying_on(&self, id: &MemberId) {
         if let Some(known) = lock(&self.others).get_mut(id) {
             known.mirror.note_gap();
+        }
+    }
+
+    /// Like [`Self::stop_relying_on`], for a writer that a listener's mirror may lack entries of too.
+    fn doubt(&self, id: &MemberId) {
+        if let Some(known) = lock(&self.others).get_mut(id) {
+            known.mirror.note_gap();
+            known.doubted_until = Instant::now() + DOUBTED_FOR;
         }
     }
 
@@ -245,6 +283,12 @@ impl WriteBackNodes {
         let others = lock(&self.others);
         let targets = placement::ranked(view, |id| others.contains_key(id));
         targets.filter_map(|id| Some(Arc::clone(&others.get(id)?.writer))).take(limit).collect()
+    }
+
+    /// Whether [`Self::replica_targets`] has any.
+    pub(crate) fn has_replica_target(&self, view: &ClusterView) -> bool {
+        let others = lock(&self.others);
+        view.others().any(|member| !member.properties.is_leaving && others.contains_key(&member.id))
     }
 
     /// Asks the node that sent a replica whether it will upload the entry.

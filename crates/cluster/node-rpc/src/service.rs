@@ -12,10 +12,11 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     Introductions, PeerTier,
     proto::{
-        AnnounceRequest, AnnounceResponse, FindPendingByHashResponse, FindPendingRequest,
-        FindPendingResponse, HoldCopyRequest, HoldCopyResponse, HoldRequest, HoldResponse, Holders,
-        IntroduceRequest, IntroduceResponse, LocateRequest, LocateResponse, PendingKey,
-        ReadPendingResultRequest, ReadPendingResultResponse, UploadPendingResponse,
+        AnnounceRequest, AnnounceResponse, FindInMirrorsResponse, FindPendingByHashResponse,
+        FindPendingRequest, FindPendingResponse, HoldCopiesRequest, HoldCopiesResponse,
+        HoldCopyRequest, HoldCopyResponse, HoldRequest, HoldResponse, Holders, IntroduceRequest,
+        IntroduceResponse, LocateRequest, LocateResponse, PendingKey, ReadPendingResultRequest,
+        ReadPendingResultResponse, UploadPendingResponse,
         node_server::{Node, NodeServer},
     },
     wire,
@@ -121,6 +122,14 @@ impl Node for NodeService {
         Ok(Response::new(self.tier.writers().handle_find(&self.tier.me(), &request.get_ref().keys)))
     }
 
+    async fn find_in_mirrors(
+        &self,
+        request: Request<FindPendingRequest>,
+    ) -> Result<Response<FindInMirrorsResponse>, Status> {
+        let keys = &request.get_ref().keys;
+        Ok(Response::new(self.tier.writers().handle_find_in_mirrors(&self.tier.view, keys).await))
+    }
+
     async fn upload_pending(
         &self,
         request: Request<PendingKey>,
@@ -136,6 +145,14 @@ impl Node for NodeService {
     ) -> Result<Response<HoldCopyResponse>, Status> {
         self.tier.writers().hold_copy(request.into_inner()).await?;
         Ok(Response::new(HoldCopyResponse {}))
+    }
+
+    async fn hold_copies(
+        &self,
+        request: Request<HoldCopiesRequest>,
+    ) -> Result<Response<HoldCopiesResponse>, Status> {
+        let refusals = self.tier.writers().hold_copies(request.into_inner().copies).await;
+        Ok(Response::new(HoldCopiesResponse { refusals }))
     }
 
     async fn read_pending_result(

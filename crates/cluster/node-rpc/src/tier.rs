@@ -11,7 +11,8 @@
 //! cannot loop even while nodes disagree about ownership.
 //!
 //! Before the bucket, both routes look for pending write-backs ([`WriteBackNodes`]). Nodes answer
-//! such requests from their own queues, so these cannot loop either.
+//! such requests from their own queues and mirrors, so these cannot loop either. A small pending
+//! blob is read straight from a node that has announced it.
 //!
 //! Only the bucket acknowledges writes to this tier. A dead, slow or failing peer costs a bounded
 //! time before the fallback to the bucket, and a failure is never reported as a miss. Peers are
@@ -144,6 +145,12 @@ impl PeerTier {
             instance_tier: self.instance_tier(instance),
             results,
         })
+    }
+
+    /// Decides whether this node hears of every pending write, which it needs if it `has_clients`.
+    /// Call it every second or so. Without that, it always does.
+    pub fn choose_listening(&self, has_clients: bool) {
+        self.writers.choose_listening(&self.current_view(), has_clients);
     }
 
     /// Peer traffic since this node started.

@@ -12,8 +12,9 @@ use tokio::time::{self, Instant};
 use tonic::transport::Channel;
 
 /// A connection on which no call has begun for this long closes when its calls have ended.
-/// In a small cluster, introductions are more frequent than this, so its connections stay open.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Up to about 50 members, introductions are more frequent than this, so the connections stay open.
+/// A handshake costs as much as dozens of calls.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct OnDemandChannel<F> {
     /// Creates a new channel.

@@ -1,4 +1,4 @@
-//! Announces this node's new pending entries to all members. Concurrent writes share an
+//! Announces this node's new pending entries to all listeners. Concurrent writes share an
 //! announcement.
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -1,5 +1,5 @@
-//! Finds pending entries: in this node's queue, in its mirrors of the other writers, and by asking
-//! those writers whose mirrors are incomplete.
+//! Finds pending entries: in this node's queue, in its own or borrowed mirrors of the other
+//! writers, and by asking those writers whose mirrors are incomplete.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -8,10 +8,11 @@ use bbb_membership::{ClusterView, MemberId};
 use bbb_store::EntryKind;
 use bbb_tiers::PendingAge;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{
     WriteBackNodes, WriterClient, key,
+    listeners::BorrowedMirrors,
     mirror::{Item, Mirror},
     writer::{MAX_KEYS_PER_QUERY, QueryResponse},
 };
@@ -53,22 +54,43 @@ impl WriteBackNodes {
         mut blobs: Vec<Digest>,
     ) -> Vec<Digest> {
         blobs.retain(|blob| self.own_pending_age(instance, EntryKind::Blob, *blob).is_none());
-        let mut items: Vec<_> = blobs
-            .into_iter()
-            .map(|blob| (blob, Item::of(instance, EntryKind::Blob, blob)))
-            .collect();
-        let unmirrored =
-            self.visit_mirrors(view, |_, mirror| items.retain(|(_, item)| !mirror.has(item)));
-        let mut blobs: Vec<Digest> = items.into_iter().map(|(blob, _)| blob).collect();
-        let found =
-            join_all(unmirrored.iter().map(|writer| pending_on(writer, instance, &blobs))).await;
-        let found: HashSet<Digest> = found.into_iter().flatten().collect();
-        blobs.retain(|blob| !found.contains(blob));
-        blobs
+        let mut not_pending = Vec::with_capacity(blobs.len());
+        for blobs in blobs.chunks(MAX_KEYS_PER_QUERY) {
+            let borrowed = self.borrow_mirrors(view, instance, EntryKind::Blob, blobs).await;
+            let item = |blob: &Digest| (*blob, Item::of(instance, EntryKind::Blob, *blob));
+            let mut items = Vec::from_iter(blobs.iter().map(item));
+            let unmirrored = self.visit_mirrors(view, borrowed.as_deref(), |_, mirror| {
+                items.retain(|(_, item)| !mirror.has(item));
+            });
+            let blobs: Vec<Digest> = items.into_iter().map(|(blob, _)| blob).collect();
+            let queries = unmirrored.iter().map(|writer| pending_on(writer, instance, &blobs));
+            let found: HashSet<Digest> = join_all(queries).await.into_iter().flatten().collect();
+            not_pending.extend(blobs.into_iter().filter(|blob| !found.contains(blob)));
+        }
+        not_pending
     }
 
-    /// Asks the writers with complete mirrors for blobs that seem to be missing. A writer that has
-    /// one has a gap in its mirror, so lookups ask that writer until its next list.
+    /// The nodes that have announced a blob, without asking them. The list may be incomplete, and a
+    /// node on it may no longer have the blob.
+    pub(crate) async fn announced_holders(
+        &self,
+        view: &ClusterView,
+        instance: &InstanceName,
+        blob: Digest,
+    ) -> Vec<MemberId> {
+        let borrowed = self.borrow_mirrors(view, instance, EntryKind::Blob, &[blob]).await;
+        let item = Item::of(instance, EntryKind::Blob, blob);
+        let mut holders = Vec::new();
+        self.visit_mirrors(view, borrowed.as_deref(), |writer, mirror| {
+            if mirror.has(&item) {
+                holders.push(writer.id().clone());
+            }
+        });
+        holders
+    }
+
+    /// Asks the writers that a lookup has not asked for blobs that seem to be missing. A writer that
+    /// has one has a gap in its mirror, so lookups ask that writer until its next list.
     pub(crate) async fn check_mirrors(
         &self,
         view: &ClusterView,
@@ -76,10 +98,18 @@ impl WriteBackNodes {
         missing: &[Digest],
     ) {
         let mut mirrored = Vec::new();
-        self.visit_mirrors(view, |writer, _| mirrored.push(Arc::clone(writer)));
+        let unmirrored =
+            self.visit_mirrors(
+                view,
+                /* borrowed */ None,
+                |writer, _| mirrored.push(Arc::clone(writer)),
+            );
+        if !self.is_listening() {
+            mirrored.extend(unmirrored);
+        }
         let check = async |writer: Arc<WriterClient>| {
             if !pending_on(&writer, instance, missing).await.is_empty() {
-                self.stop_relying_on(writer.id());
+                self.doubt(writer.id());
             }
         };
         join_all(mirrored.into_iter().map(&check)).await;
@@ -98,17 +128,23 @@ impl WriteBackNodes {
         let own = own.map(|since| PendingEntry { node: None, since });
         let mut lookup = PendingLookup { entries: own.into_iter().collect(), unresponsive: None };
 
-        let (item, mut holders, mut others) =
-            (Item::of(instance, kind, digest), Vec::new(), Vec::new());
-        let unmirrored = self.visit_mirrors(view, |writer, mirror| match ask {
-            Ask::Holders if !mirror.has(&item) => {}
-            // Any holder of a result may have a version that replaces those of the others. So only
-            // one whose twin is a member may be skipped.
-            Ask::Holders if kind == EntryKind::Blob || has_twin(view, mirror, &item) => {
-                holders.push(Arc::clone(writer));
-            }
-            Ask::Holders | Ask::All => others.push(Arc::clone(writer)),
-        });
+        let borrowed = match ask {
+            Ask::Holders => self.borrow_mirrors(view, instance, kind, &[digest]).await,
+            Ask::All => None,
+        };
+        let item = Item::of(instance, kind, digest);
+        let mut holders = Vec::new();
+        let mut others = Vec::new();
+        let unmirrored =
+            self.visit_mirrors(view, borrowed.as_deref(), |writer, mirror| match ask {
+                Ask::Holders if !mirror.has(&item) => {}
+                // Any holder of a result may have a version that replaces those of the others. So only
+                // one whose twin is a member may be skipped.
+                Ask::Holders if kind == EntryKind::Blob || has_twin(view, mirror, &item) => {
+                    holders.push(Arc::clone(writer));
+                }
+                Ask::Holders | Ask::All => others.push(Arc::clone(writer)),
+            });
         others.extend(unmirrored);
         if holders.is_empty() && others.is_empty() {
             return lookup;
@@ -139,8 +175,10 @@ impl WriteBackNodes {
         instance: &InstanceName,
         hash: Digest,
     ) -> Option<Digest> {
-        let (item, mut size_bytes) = (Item::of(instance, EntryKind::Blob, hash), None);
-        let unmirrored = self.visit_mirrors(view, |_, mirror| {
+        let borrowed = self.borrow_mirrors(view, instance, EntryKind::Blob, &[hash]).await;
+        let item = Item::of(instance, EntryKind::Blob, hash);
+        let mut size_bytes = None;
+        let unmirrored = self.visit_mirrors(view, borrowed.as_deref(), |_, mirror| {
             size_bytes = size_bytes.or(mirror.size_bytes(&item.key));
         });
         if let Some(size_bytes) = size_bytes {
@@ -164,16 +202,21 @@ impl WriteBackNodes {
         None
     }
 
-    /// Visits the complete mirrors, and returns the writers of the other ones.
-    fn visit_mirrors(
+    /// Visits the complete mirrors, own or `borrowed`, and returns the writers that have none.
+    pub(super) fn visit_mirrors(
         &self,
         view: &ClusterView,
+        borrowed: Option<&BorrowedMirrors>,
         mut visit: impl FnMut(&Arc<WriterClient>, &Mirror),
     ) -> Vec<Arc<WriterClient>> {
         let mut unmirrored = Vec::new();
-        for known in self.current(view).values() {
+        for (id, known) in self.current(view).iter() {
             if known.mirror.is_complete() {
                 visit(&known.writer, &known.mirror);
+            } else if let Some(mirror) = borrowed.and_then(|borrowed| borrowed.of(id))
+                && known.doubted_until <= Instant::now()
+            {
+                visit(&known.writer, mirror);
             } else {
                 unmirrored.push(Arc::clone(&known.writer));
             }

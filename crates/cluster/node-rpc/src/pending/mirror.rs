@@ -68,7 +68,7 @@ impl PendingList {
             keys.extend_from_slice(&item.key);
             sizes_bytes.push(item.size_bytes);
         }
-        Self { holder: holder.to_owned(), keys: keys.freeze(), sizes_bytes }
+        Self { holder: holder.to_owned(), keys: keys.freeze(), sizes_bytes, generation: 0 }
     }
 }
 

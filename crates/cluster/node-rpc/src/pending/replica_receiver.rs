@@ -9,7 +9,7 @@ use std::{io, time::Duration};
 use bbb_store::{ActionResult, EntryKind, Error, SourceStream};
 use bbb_tiers::ReplicaOrigin;
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
@@ -33,15 +33,26 @@ impl WriteBackNodes {
         &self,
         mut messages: Streaming<HoldCopyRequest>,
     ) -> Result<(), Status> {
+        let idle = self.connections.timeouts().idle;
+        let HoldCopyRequest { header, data } = next(&mut messages, idle).await?.unwrap_or_default();
+        self.hold(header, all_data(data, messages, idle)).await
+    }
+
+    /// Handles `HoldCopies`. Returns for each replica why it is not in this node's queue, or the
+    /// empty text.
+    pub(crate) async fn hold_copies(&self, copies: Vec<HoldCopyRequest>) -> Vec<String> {
+        let hold = async |HoldCopyRequest { header, data }| {
+            let held = self.hold(header, stream::iter([Ok(data)]).boxed()).await;
+            held.err().map(|status| status.to_string()).unwrap_or_default()
+        };
+        join_all(copies.into_iter().map(&hold)).await
+    }
+
+    async fn hold(&self, header: Option<CopyHeader>, data: SourceStream) -> Result<(), Status> {
         let own = self.own.get();
         let own =
             own.ok_or_else(|| Status::failed_precondition("this node has no write-back queue"))?;
-        let idle = self.connections.timeouts().idle;
-        let Some(HoldCopyRequest { header: Some(header), data }) =
-            next(&mut messages, idle).await?
-        else {
-            return Err(Status::invalid_argument("header is missing"));
-        };
+        let header = header.ok_or_else(|| Status::invalid_argument("header is missing"))?;
         let CopyHeader { key, size_bytes, origin_name, origin_generation } = header;
         let key = key.as_ref().and_then(read_key);
         let (instance, kind, digest) =
@@ -55,7 +66,6 @@ impl WriteBackNodes {
         let memory = self.replica_buffers.try_reserve(buffer_bytes);
         let _memory =
             memory.ok_or_else(|| Status::resource_exhausted("too many copies are arriving"))?;
-        let data = all_data(data, messages, idle);
         let held = match kind {
             EntryKind::Blob if size_bytes > buffer_bytes => {
                 own.add_blob_replica(origin, &instance, digest, data.into()).await

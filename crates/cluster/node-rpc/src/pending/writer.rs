@@ -50,7 +50,7 @@ impl WriterClient {
         let within = connections.timeouts().pending;
         let (queries, queue) = mpsc::channel(MAX_QUEUED_QUERIES);
         group.spawn_until_stop("pending lookups", send_all(peer, queue, within));
-        let replica_sender = ReplicaSender::new(connections, id);
+        let replica_sender = ReplicaSender::new(connections, id, group);
         Self { replica_sender, id: id.clone(), queries, breaker: Arc::default(), within }
     }
 

@@ -74,7 +74,7 @@ impl ReplicaPeers for PeerTier {
             ReplicaAvailability::Impossible
         } else if view.is_alone() {
             ReplicaAvailability::Alone
-        } else if self.writers.replica_targets(&view, 1).is_empty() {
+        } else if !self.writers.has_replica_target(&view) {
             self.log_no_replica();
             ReplicaAvailability::Impossible
         } else {
@@ -122,7 +122,10 @@ impl ReplicaPeers for PeerTier {
     }
 
     async fn is_left_to(&self, origin: &ReplicaOrigin, replica: &QueueEntry) -> bool {
-        self.writers.is_left_to(&self.current_view(), origin, replica).await
+        // The origin need not be asked about a blob that this node has seen reach the bucket.
+        let is_in_bucket = replica.kind == EntryKind::Blob
+            && self.bucket.unknown(&replica.instance, &[replica.digest]).is_empty();
+        !is_in_bucket && self.writers.is_left_to(&self.current_view(), origin, replica).await
     }
 
     async fn is_uploaded(&self, instance: &InstanceName, digest: Digest) -> Result<bool> {

@@ -82,6 +82,12 @@ impl OwnedCas {
 #[deny(clippy::missing_trait_methods)]
 impl Cas for OwnedCas {
     async fn get(&self, digest: Digest, options: ReadOptions) -> Result<Blob> {
+        // On a quiet node this would cost each read of an older blob a call.
+        if self.instance_tier.tier.writers.is_listening()
+            && let Some(blob) = self.instance_tier.get_announced(digest, options).await
+        {
+            return Ok(blob);
+        }
         if !digest.is_empty()
             && let Some(blob) = self.get_from_locations(digest, options).await
         {

@@ -28,10 +28,32 @@ const MAX_WRITERS_READ: usize = 3;
 /// $0.02 for a GB.
 const MIN_THROUGH_BUCKET_BYTES: u64 = 256 << 10;
 
+/// A larger pending blob is read through its owner, which spares its holder many readers.
+const MAX_DIRECT_BYTES: u64 = 64 << 10;
+
 /// How long a small pending entry takes to reach a sound bucket.
 const UPLOAD_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 
 impl InstanceTier {
+    /// Reads a small blob from a node of this zone that has announced it as pending. The way through
+    /// the owner takes five calls for that. `None` says nothing about the blob.
+    pub(super) async fn get_announced(&self, digest: Digest, options: ReadOptions) -> Option<Blob> {
+        let tier = &self.tier;
+        if digest.size_bytes() > MAX_DIRECT_BYTES
+            || !tier.writers.has_others()
+            || tier.bucket.unknown(&self.instance, &[digest]).is_empty()
+        {
+            return None;
+        }
+        let view = tier.current_view();
+        let holders = tier.writers.announced_holders(&view, &self.instance, digest).await;
+        let holder = holders.iter().find(|holder| !view.is_in_other_zone(holder))?;
+        match self.get_from_peer_disk(holder, digest, options).await {
+            PeerRead::Found(blob) => Some(blob),
+            PeerRead::Missing | PeerRead::Unreachable | PeerRead::Failed => None,
+        }
+    }
+
     /// Reads a blob that is not on this node's disk from a node where it is pending, or else from
     /// the bucket.
     ///

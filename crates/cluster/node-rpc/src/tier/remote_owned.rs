@@ -28,6 +28,9 @@ impl Cas for RemoteOwnedCas {
         if digest.is_empty() {
             return self.instance_tier.bucket.get(digest, options).await;
         }
+        if let Some(blob) = self.instance_tier.get_announced(digest, options).await {
+            return Ok(blob);
+        }
         for owner in self.instance_tier.tier.owners(digest) {
             // This node is next if it is the second owner and the first is unreachable, or if the
             // view has just changed.

@@ -8,6 +8,7 @@
 //! of the members, and `rig.meet()` puts all nodes in every view.
 
 mod copies;
+mod listeners;
 mod zones;
 
 use std::{
