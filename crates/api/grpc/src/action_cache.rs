@@ -79,6 +79,7 @@ async fn look_up(
     let hints = InlineHints {
         stdout: request.inline_stdout,
         stderr: request.inline_stderr,
+        small_streams: false,
         files: request.inline_output_files,
     };
     let inlining = Inlining::new(&stores.cas, action.function(), hints);

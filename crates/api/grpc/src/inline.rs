@@ -19,6 +19,9 @@ use crate::limits::MAX_REPLY_BYTES;
 /// The largest blob that is inlined, in bytes.
 const MAX_INLINED_BYTES: u64 = 1 << 20;
 
+/// The largest stdout or stderr that is inlined for a client that has not asked.
+const MAX_UNASKED_BYTES: u64 = 16 << 10;
+
 /// The bytes of a response that are reserved for fields around the result.
 const ENVELOPE_BYTES: usize = 64 << 10;
 
@@ -27,6 +30,8 @@ const ENVELOPE_BYTES: usize = 64 << 10;
 pub(crate) struct InlineHints {
     pub(crate) stdout: bool,
     pub(crate) stderr: bool,
+    /// Whether a small stdout or stderr is wanted although the client has not asked for it.
+    pub(crate) small_streams: bool,
     /// The files, by their paths in the result.
     pub(crate) files: Vec<String>,
 }
@@ -36,18 +41,24 @@ pub(crate) struct InlineHints {
 pub(crate) struct Inlining {
     cas: Arc<dyn Cas>,
     function: Function,
-    stdout: bool,
-    stderr: bool,
+    /// The largest stdout and stderr that are inlined.
+    max_stdout_bytes: u64,
+    max_stderr_bytes: u64,
     files: HashSet<String>,
 }
 
 impl Inlining {
     /// Returns `None` if `hints` requests nothing.
     pub(crate) fn new(cas: &Arc<dyn Cas>, function: Function, hints: InlineHints) -> Option<Self> {
-        let InlineHints { stdout, stderr, files } = hints;
-        (stdout || stderr || !files.is_empty()).then(|| {
-            let files = files.into_iter().collect();
-            Self { cas: Arc::clone(cas), function, stdout, stderr, files }
+        let InlineHints { stdout, stderr, small_streams, files } = hints;
+        let unasked_bytes = if small_streams { MAX_UNASKED_BYTES } else { 0 };
+        let max_bytes = |is_asked| if is_asked { MAX_INLINED_BYTES } else { unasked_bytes };
+        (stdout || stderr || small_streams || !files.is_empty()).then(|| Self {
+            cas: Arc::clone(cas),
+            function,
+            max_stdout_bytes: max_bytes(stdout),
+            max_stderr_bytes: max_bytes(stderr),
+            files: files.into_iter().collect(),
         })
     }
 
@@ -55,6 +66,9 @@ impl Inlining {
     pub(crate) async fn fill_response(&self, response: Bytes) -> Bytes {
         let Ok(mut decoded) = ExecuteResponse::decode(response.clone()) else { return response };
         let Some(result) = &mut decoded.result else { return response };
+        if self.added_bytes(result) == 0 {
+            return response;
+        }
         self.fill(result).await;
         decoded.encode_to_vec().into()
     }
@@ -64,8 +78,8 @@ impl Inlining {
         let files = result.output_files.iter().filter(|file| self.files.contains(&file.path));
         let wanted = files
             .filter_map(|file| file.digest.as_ref())
-            .chain(result.stdout_digest.iter().filter(|_| self.stdout))
-            .chain(result.stderr_digest.iter().filter(|_| self.stderr));
+            .chain(result.stdout_digest.iter().filter(|_| self.wants_stdout(result)))
+            .chain(result.stderr_digest.iter().filter(|_| self.wants_stderr(result)));
         let sizes = wanted.map(|digest| digest.size_bytes.cast_unsigned());
         sizes.filter(|size| *size <= MAX_INLINED_BYTES).sum::<u64>().min(MAX_REPLY_BYTES as u64)
     }
@@ -75,10 +89,10 @@ impl Inlining {
     pub(crate) async fn fill(&self, result: &mut ActionResult) {
         let free = MAX_REPLY_BYTES.saturating_sub(ENVELOPE_BYTES + result.encoded_len());
         let mut free = free as u64;
-        if self.stdout {
+        if self.wants_stdout(result) {
             self.read(result.stdout_digest.as_ref(), &mut result.stdout_raw, &mut free).await;
         }
-        if self.stderr {
+        if self.wants_stderr(result) {
             self.read(result.stderr_digest.as_ref(), &mut result.stderr_raw, &mut free).await;
         }
         for file in &mut result.output_files {
@@ -86,6 +100,14 @@ impl Inlining {
                 self.read(file.digest.as_ref(), &mut file.contents, &mut free).await;
             }
         }
+    }
+
+    fn wants_stdout(&self, result: &ActionResult) -> bool {
+        has_at_most(result.stdout_digest.as_ref(), self.max_stdout_bytes)
+    }
+
+    fn wants_stderr(&self, result: &ActionResult) -> bool {
+        has_at_most(result.stderr_digest.as_ref(), self.max_stderr_bytes)
     }
 
     async fn read(&self, wire: Option<&reapi::Digest>, into: &mut Vec<u8>, free: &mut u64) {
@@ -104,4 +126,8 @@ impl Inlining {
             }
         }
     }
+}
+
+fn has_at_most(blob: Option<&reapi::Digest>, max_bytes: u64) -> bool {
+    blob.is_some_and(|blob| blob.size_bytes.cast_unsigned() <= max_bytes)
 }

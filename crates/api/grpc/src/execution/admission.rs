@@ -30,6 +30,7 @@ use super::{
 use crate::{
     context::{instance, request_digest},
     inline::{InlineHints, Inlining},
+    request_metadata::is_bazel,
     status::{self, IntoStatus as _},
 };
 
@@ -66,9 +67,10 @@ impl Execution {
         let stores =
             self.gate.stores_for(caller, &instance, Rights::EXECUTE).map_err(Error::into_status)?;
         let headers = self.platform_headers(sent, &stores, digest).await?;
+        let hints = take_hints(&mut request, &metadata);
+        let inlining = Inlining::new(&stores.cas, digest.function(), hints);
         let tracked = self.tracker.request(instance.clone(), digest, metadata, client.clone());
         let tracked = tracked.by(caller.name(), caller.scope_name(&instance));
-        let inlining = Inlining::new(&stores.cas, digest.function(), take_hints(&mut request));
         if !request.skip_cache_lookup
             && let Some(result) =
                 stores.action_cache.get(digest).await.map_err(|error| error.into_status())?
@@ -285,10 +287,12 @@ fn priority(request: &ExecuteRequest) -> i32 {
     request.execution_policy.map_or(0, |policy| policy.priority)
 }
 
-fn take_hints(request: &mut ExecuteRequest) -> InlineHints {
+fn take_hints(request: &mut ExecuteRequest, metadata: &RequestMetadata) -> InlineHints {
     InlineHints {
         stdout: request.inline_stdout,
         stderr: request.inline_stderr,
+        // Bazel never asks, but takes them from the result, and otherwise downloads them.
+        small_streams: is_bazel(metadata),
         files: std::mem::take(&mut request.inline_output_files),
     }
 }

@@ -321,6 +321,29 @@ async fn cache_hit_returns_one_finished_operation() {
 }
 
 #[tokio::test]
+async fn only_bazel_gets_small_streams_without_asking() {
+    let rig = rig(false).await;
+    let request = rig.action(|_| {}).await;
+    let digest = bbb_reapi::digest(F, request.action_digest.as_ref().unwrap()).unwrap();
+    let result = ActionResult {
+        stdout_digest: Some(rig.store(vec![b'.'; 20_000]).await.to_proto()),
+        stderr_digest: Some(rig.store(b"warning".to_vec()).await.to_proto()),
+        ..Default::default()
+    };
+    let cache = rig.instances.get(&InstanceName::default()).action_cache;
+    cache.put(digest, result.clone()).await.unwrap();
+    for (tool, stderr) in [("bazel", "warning"), ("buck2", "")] {
+        let tool = reapi::ToolDetails { tool_name: tool.into(), tool_version: "9.0.0".into() };
+        let metadata = reapi::RequestMetadata { tool_details: Some(tool), ..Default::default() };
+        let value = tonic::metadata::MetadataValue::from_bytes(&metadata.encode_to_vec());
+        let mut request = request.clone().into_request();
+        request.metadata_mut().insert_bin(bbb_reapi::REQUEST_METADATA_HEADER, value);
+        let answered = response(&rig.execute(request).await.unwrap()[0]).result;
+        assert_eq!(answered, Some(ActionResult { stderr_raw: stderr.into(), ..result.clone() }));
+    }
+}
+
+#[tokio::test]
 async fn reports_all_missing_inputs_together() {
     let rig = rig(true).await;
     let absent = |text: String| Digest::of(F, text.as_bytes());
