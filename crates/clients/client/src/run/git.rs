@@ -1,7 +1,7 @@
 //! Starts the caller's `git`, and asks it what the current checkout is.
 
 use std::{
-    env,
+    env, fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
@@ -128,10 +128,33 @@ impl Checkout {
     pub(super) fn git(&self, arguments: &[&str]) -> anyhow::Result<RunningGit> {
         RunningGit::start(&self.root, self.is_submodule, arguments)
     }
+
+    /// A pack with `objects`, and its index. Git keeps the deltas that it has, and searches for no
+    /// others.
+    pub(super) fn pack(&self, objects: &[String]) -> anyhow::Result<[Vec<u8>; 2]> {
+        // Git writes its temporary files among the objects, where the caller may not write. So it
+        // gets an empty folder for those, which leads to the real one.
+        let folder = tempfile::tempdir()?;
+        let real = self.git(&["rev-parse", "--git-path", "objects"])?.text()?;
+        let real = self.root.join(real.trim_end_matches('\n'));
+        fs::create_dir(folder.path().join("info"))?;
+        fs::write(folder.path().join("info/alternates"), real.as_os_str().as_encoded_bytes())?;
+        let arguments = ["-c", "pack.packSizeLimit=0", "pack-objects", "--quiet", "--window=0"];
+        let mut git = RunningGit::command(&self.root, self.is_submodule, &arguments);
+        git.arg(folder.path().join("sent")).env("GIT_OBJECT_DIRECTORY", folder.path());
+        let hash = String::from_utf8(RunningGit::spawn(git)?.output_for(objects)?)?;
+        let read =
+            |extension| fs::read(folder.path().join(format!("sent-{}.{extension}", hash.trim())));
+        Ok([read("pack")?, read("idx")?])
+    }
 }
 
 impl RunningGit {
     fn start(folder: &Path, is_submodule: bool, arguments: &[&str]) -> anyhow::Result<Self> {
+        Self::spawn(Self::command(folder, is_submodule, arguments))
+    }
+
+    fn command(folder: &Path, is_submodule: bool, arguments: &[&str]) -> Command {
         let mut git = Command::new("git");
         git.current_dir(folder).args(["--no-replace-objects", "--no-optional-locks"]);
         git.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -140,6 +163,10 @@ impl RunningGit {
         for name in REPOSITORY_VARIABLES.iter().filter(|_| is_submodule) {
             git.env_remove(name);
         }
+        git
+    }
+
+    fn spawn(mut git: Command) -> anyhow::Result<Self> {
         let _guard = cfg!(target_os = "macos").then(|| SPAWN_LOCK.lock());
         git.spawn().map(Self).context("cannot start git, which run needs to list the files")
     }

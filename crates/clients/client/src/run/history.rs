@@ -269,27 +269,22 @@ impl<'a> History<'a> {
         key: &[&str],
         objects: impl FnOnce() -> anyhow::Result<Vec<String>>,
     ) -> anyhow::Result<GitFiles> {
-        let pack = self.memo.get(key, || {
+        // The value is the length of the pack, the pack, and its index.
+        let both = self.memo.get(&[&["indexed pack"], key].concat(), || {
             let objects = objects()?;
             if objects.is_empty() {
                 return Ok(Vec::new());
             }
-            // Git keeps the deltas that it has, and searches for no others.
-            let arguments = ["pack-objects", "--stdout", "--quiet", "--window=0"];
-            self.checkout.git(&arguments)?.output_for(&objects)
+            let [pack, index] = self.checkout.pack(&objects)?;
+            Ok([&(pack.len() as u64).to_le_bytes()[..], &pack, &index].concat())
         })?;
-        let checksum_bytes = self.checkout.format.hash_bytes();
-        let Some(start) = pack.len().checked_sub(checksum_bytes) else { return Ok(Vec::new()) };
-        let name = format!("objects/pack/pack-{}", const_hex::encode(&pack[start..]));
-        let index = self.memo.get(&["index", &name], || {
-            let folder = tempfile::tempdir()?;
-            let path = folder.path().join("sent.pack");
-            fs::write(&path, &pack)?;
-            self.checkout.git(&["index-pack", &path.to_string_lossy()])?.output()?;
-            Ok(fs::read(path.with_extension("idx"))?)
-        })?;
+        let Some((length, both)) = both.split_first_chunk() else { return Ok(Vec::new()) };
+        let parts = both.split_at_checked(u64::from_le_bytes(*length) as usize);
+        let (pack, index) = parts.context("a remembered pack is damaged")?;
+        let checksum = &pack[pack.len().saturating_sub(self.checkout.format.hash_bytes())..];
+        let name = format!("objects/pack/pack-{}", const_hex::encode(checksum));
         // The last file tells git that the pack's objects may refer to absent ones.
-        let files = [("pack", pack), ("idx", index), ("promisor", Vec::new())];
+        let files = [("pack", pack.to_vec()), ("idx", index.to_vec()), ("promisor", Vec::new())];
         Ok(files.map(|(extension, bytes)| (format!("{name}.{extension}"), bytes)).into())
     }
 }
