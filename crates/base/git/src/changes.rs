@@ -26,6 +26,9 @@ pub struct ChangesRequest {
     pub unsent_rules: BTreeMap<String, String>,
     /// The tracked files that the caller has deleted. Git ignores no tracked file.
     pub deleted: BTreeSet<String>,
+    /// Whether small files may come in bundles.
+    #[serde(default)]
+    pub accepts_bundles: bool,
 }
 
 /// A path at which the runner's checkout differs from the sent files.
@@ -49,7 +52,21 @@ pub enum ChangedContent {
         size_bytes: u64,
         /// Whether it has the executable bit.
         is_executable: bool,
+        /// Without this, the file is a blob of its own.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        bundle: Option<BundlePlace>,
     },
     /// A symlink with this target.
     Symlink(String),
+}
+
+/// Where the content of a changed file is in a blob that joins several of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BundlePlace {
+    /// The SHA-256 of that blob in hexadecimal.
+    pub hash: String,
+    /// Its length.
+    pub size_bytes: u64,
+    /// The position of the file's first byte.
+    pub offset: u64,
 }

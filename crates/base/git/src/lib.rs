@@ -22,8 +22,8 @@ mod tree;
 
 pub use bundle::{BUNDLE_PREFIX, MAX_BUNDLE_BYTES, Member};
 pub use changes::{
-    CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change, ChangedContent,
-    ChangesRequest,
+    BundlePlace, CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change,
+    ChangedContent, ChangesRequest,
 };
 pub use ignore::IgnoreRules;
 pub use index::{FileStat, IndexEntry, encode_index};

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use bbb_digest::Digest;
-use bbb_store::{Cas as _, ReadOptions};
+use bbb_store::{Cas as _, ReadOptions, bundle::Place};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{Method, StatusCode};
@@ -60,22 +60,46 @@ impl RemoteCas {
         destinations: &HashMap<Digest, Vec<PathBuf>>,
         progress: &Progress,
     ) -> anyhow::Result<()> {
-        progress.expect_bytes(destinations.keys().map(Digest::size_bytes).sum());
+        self.download_bundled(destinations, &HashMap::new(), progress).await
+    }
+
+    /// Like [`Self::download`], but the blobs that have `places` are cut out of their bundles.
+    pub(crate) async fn download_bundled(
+        &self,
+        destinations: &HashMap<Digest, Vec<PathBuf>>,
+        places: &HashMap<Digest, Place>,
+        progress: &Progress,
+    ) -> anyhow::Result<()> {
+        let mut files_by_blob = HashMap::<_, Vec<_>>::new();
+        for file in destinations.keys() {
+            let bundle = places.get(file).map(|place| place.bundle);
+            let is_valid = bundle.is_none_or(|bundle| bundle.size_bytes() <= MAX_BATCHED_BYTES);
+            anyhow::ensure!(is_valid, "the bundle of the blob {file} is too large");
+            files_by_blob.entry(bundle.unwrap_or(*file)).or_default().push(*file);
+        }
+        progress.expect_bytes(files_by_blob.keys().map(Digest::size_bytes).sum());
         let fetch = async |batch: Vec<Digest>| {
             if let [digest] = *batch
                 && digest.size_bytes() > MAX_BATCHED_BYTES
             {
                 return self.stream_to(digest, &destinations[&digest], progress).await;
             }
-            for (digest, bytes) in self.read_verified(&batch).await? {
-                for path in &destinations[&digest] {
-                    fs::write(path, &bytes).with_context(|| cannot_write(path))?;
+            for (blob, bytes) in self.read_verified(&batch).await? {
+                for file in &files_by_blob[&blob] {
+                    let content = places
+                        .get(file)
+                        .map_or(Some(&*bytes), |place| place.content(*file, &bytes));
+                    let content =
+                        content.with_context(|| format!("the bundle {blob} lacks {file}"))?;
+                    for path in &destinations[file] {
+                        fs::write(path, content).with_context(|| cannot_write(path))?;
+                    }
                 }
-                progress.advance(digest.size_bytes());
+                progress.advance(blob.size_bytes());
             }
             Ok(())
         };
-        let batches = batches(destinations.keys().copied());
+        let batches = batches(files_by_blob.keys().copied());
         stream::iter(batches).map(fetch).buffer_unordered(CONCURRENT_CALLS).try_collect().await
     }
 

@@ -1,8 +1,8 @@
 //! The subcommands `cache save`, `cache restore` and `cache import`.
 //!
 //! Like GitHub's `actions/cache`, save and restore keep a CI job's folders under a key. The folders
-//! are stored as a REAPI directory tree instead of an archive, so only changed files are
-//! transferred.
+//! are stored as a [tree of blobs](bbb_store::saved_tree) instead of an archive, so only the parts
+//! with changed files are transferred.
 
 mod contents;
 mod import;
@@ -17,9 +17,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use bbb_digest::{Digest, InstanceName};
+use bbb_digest::InstanceName;
 use bbb_platform::decimal::format_bytes;
-use bbb_store::attributes;
 use bbb_tool_wire::{
     WireDigest,
     files::{RestoreRequest, RestoreResponse, TOOL},
@@ -45,7 +44,7 @@ const MAX_NAMED_FILES: usize = 5;
 /// A save asks for the node's size limit only if it has a larger file, which spares most saves a
 /// call.
 const UNCHECKED_FILE_BYTES: u64 = 4 << 20;
-/// The most files, folders and links of a restored entry.
+/// The most files, folders and links of an entry.
 const MAX_ITEMS: usize = 5_000_000;
 
 /// The command line of `cache`.
@@ -195,19 +194,18 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
     let progress = Progress::new("Saving");
     let mut left_out = BTreeSet::new();
     let mut rescans = 0;
-    let (scan, attributes) = loop {
+    let scan = loop {
         paths.retain(|path| !left_out.contains(path));
         anyhow::ensure!(!paths.is_empty(), "no path is left");
         let listing = TreeListing::of(directory, &paths, &left_out)?;
         check_sizes(&client, &listing).await?;
-        let mut scan = TreeScan::hash(directory, listing)?;
+        let scan = TreeScan::hash(directory, listing)?;
         if !scan.vanished.is_empty() {
             options.leave_out(&changed_files_message(&scan.vanished))?;
         }
         check_paths(&scan, directory, &paths)?;
-        let attributes = scan.add_attributes();
         let Err(error) = client.upload(&scan.blobs, &progress).await else {
-            break (scan, attributes);
+            break scan;
         };
         // The node refuses a file that changed after it was hashed. If that can explain the error,
         // the scan is repeated without the changed files.
@@ -220,7 +218,7 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
         left_out.extend(changed);
         rescans += 1;
     };
-    let saved = record_of(key, paths, &scan, attributes);
+    let saved = record_of(key, paths, &scan);
     client.post(TOOL, "save", &saved).await?;
     let [all, transferred] = [scan.content_bytes, progress.done_bytes()].map(format_bytes);
     Ok(format!(
@@ -230,11 +228,11 @@ async fn save(key: String, mut paths: SavedPaths, options: &FolderArgs) -> anyho
     ))
 }
 
-fn record_of(key: String, paths: SavedPaths, scan: &TreeScan, attributes: Digest) -> Saved {
+fn record_of(key: String, paths: SavedPaths, scan: &TreeScan) -> Saved {
     Saved {
         key,
         root: WireDigest::of(scan.root),
-        attributes: Some(WireDigest::of(attributes)),
+        attributes: Some(WireDigest::of(scan.attributes)),
         paths,
         content_bytes: scan.content_bytes,
         description: None,
@@ -251,8 +249,9 @@ fn changed_files_message(files: &BTreeSet<PathBuf>) -> String {
     format!("{}{more} changed during the save", named.join(", "))
 }
 
-/// Refuses a file that the node would refuse, because hashing it can take minutes.
+/// Refuses what the node or a restore would refuse, because hashing it can take minutes.
 async fn check_sizes(client: &RemoteCas, listing: &TreeListing) -> anyhow::Result<()> {
+    anyhow::ensure!(listing.item_count() < MAX_ITEMS, "the paths have over {MAX_ITEMS} files");
     if let Some((path, size_bytes)) = listing.largest_file()
         && size_bytes > UNCHECKED_FILE_BYTES
         && let Some(limit_bytes) = client.max_blob_bytes().await?
@@ -305,7 +304,7 @@ async fn restore(
     let local = TreeScan::of(directory, &all)?;
     let progress = Progress::new("Restoring");
     let mut contents = contents::read(&client, &saves, &local, &progress, MAX_ITEMS).await?;
-    times::move_before_checkout(&mut contents, &locations, directory);
+    times::move_before_checkout(&mut contents.tree, &locations, directory);
     let allowed = restore::allowed_by_umask();
     let written =
         restore::write(&client, &contents, &locations, &local, allowed, &progress).await?;
@@ -313,7 +312,7 @@ async fn restore(
     // absent, or never part of the save.
     let is_whole = named.iter().all(|path| all.cover(path));
     let outcome = if found_key == key && is_whole { "hit" } else { "fallback" };
-    let content_bytes = contents::size_bytes(&contents);
+    let content_bytes = contents.size_bytes();
     let [all, transferred] = [content_bytes, progress.done_bytes()].map(format_bytes);
     Ok(Some(format!(
         "{outcome} {found_key:?}: {all}; wrote {written} files, downloaded {transferred}\n"

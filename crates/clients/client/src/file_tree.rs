@@ -14,6 +14,7 @@ use std::{
 use bbb_digest::Digest;
 use bbb_reapi::Directory;
 use bbb_store::MAX_MESSAGE_BYTES;
+pub(crate) use bbb_store::saved_tree::EntryKind;
 
 pub(crate) use self::writer::{TreeWriter, with_executable_bits};
 use crate::{
@@ -34,13 +35,6 @@ pub(crate) struct TreeEntry {
     pub(crate) modified: Option<SystemTime>,
     /// An earlier path that is the same file.
     pub(crate) hard_link: Option<PathBuf>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum EntryKind {
-    File { digest: Digest, is_executable: bool },
-    Symlink(String),
-    Folder,
 }
 
 /// Downloads the messages that describe trees.

@@ -14,6 +14,7 @@
 mod busy_runner;
 mod call;
 mod command;
+mod copies;
 mod files;
 mod internet;
 mod kept;

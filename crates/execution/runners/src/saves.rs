@@ -5,6 +5,7 @@
 //! save`, which the worker finds and reports with the token of its call. So scopes, distrust,
 //! removal and expiry apply to it as to any entry.
 
+mod listing;
 pub(crate) mod restore;
 mod saving;
 mod snapshot;

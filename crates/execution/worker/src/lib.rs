@@ -48,10 +48,7 @@ pub mod parts {
             parts::FolderPart,
             scratch::{BLOCK_BYTES, DiskExcess, MonitoredAction, measure},
         },
-        outcome::{
-            collect::OutputNode,
-            upload::{OutputBlobs, add_directory},
-        },
+        outcome::upload::OutputBlobs,
         run::{
             SANDBOX_GRACE,
             idle_memory::{IdlePool, Need, PoolUsage, Worth},

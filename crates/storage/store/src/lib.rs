@@ -39,10 +39,12 @@ mod trees;
 mod trusted;
 pub mod write_time;
 
+pub mod bundle;
 pub mod checked;
 pub mod chunking;
 pub mod conformance;
 pub mod journal;
+pub mod saved_tree;
 pub mod zstd;
 
 pub use action_cache::{ActionCache, ActionResult, ResultRecords};

@@ -4,14 +4,14 @@
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use bbb_store::attributes::PERMISSIONS;
 use rustix::{
     fs::Mode,
     process::{geteuid, umask},
 };
 
 use super::{
-    INVALID_ENTRY, RestoreConflict, attributes::PERMISSIONS, paths::RestoreLocations,
-    scan::TreeScan,
+    INVALID_ENTRY, RestoreConflict, contents::Contents, paths::RestoreLocations, scan::TreeScan,
 };
 use crate::{
     file_tree::{EntryKind, Tree, TreeEntry, TreeWriter},
@@ -31,7 +31,7 @@ pub(super) struct PartlyWritten;
 /// [`PartlyWritten`] if a file was replaced.
 pub(super) async fn write(
     cas: &RemoteCas,
-    contents: &Tree,
+    Contents { tree: contents, places }: &Contents,
     locations: &RestoreLocations,
     local: &TreeScan,
     allowed: u32,
@@ -61,7 +61,7 @@ pub(super) async fn write(
     let mut writer = TreeWriter::new(locations.roots());
     let changed = entries.iter().zip(is_changed).filter(|(_, is_changed)| *is_changed);
     let downloads = writer.stage(changed.map(|((path, entry), _)| (path, entry)))?;
-    cas.download(&downloads, progress).await?;
+    cas.download_bundled(&downloads, places, progress).await?;
     writer.write_all(&Tree::from_iter(entries)).context(PartlyWritten)?;
     Ok(downloads.values().map(Vec::len).sum())
 }

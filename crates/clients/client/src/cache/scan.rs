@@ -1,4 +1,4 @@
-//! Hashes local files and folders into a tree of REAPI `Directory` messages. `cache save` uploads
+//! Hashes local files and folders into a [saved tree](bbb_store::saved_tree). `cache save` uploads
 //! the tree, and `cache restore` uses it to skip unchanged files. Like tar, the scan follows only
 //! the symbolic links above the given paths.
 
@@ -6,38 +6,45 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fs::{self, Metadata},
     io,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    sync::Arc,
     thread,
 };
 
 use anyhow::Context as _;
 use bbb_digest::{Digest, Function};
-use bbb_reapi::{ToProto as _, proto::reapi};
-use bbb_store::HashedFile;
-use prost::Message as _;
+use bbb_store::{
+    HashedFile,
+    bundle::{Bundle, Bundler, MAX_MEMBER_BYTES, read_member},
+    saved_tree::{self, EntryKind, Item},
+};
 
-use super::{attributes, paths::SavedPaths};
-use crate::remote_cas::LocalBlob;
+use super::paths::SavedPaths;
+use crate::remote_cas::{LocalBlob, MadeBlob};
 
 /// The tree of some paths below a folder. Its maps have relative paths.
 pub(super) struct TreeScan {
     pub(super) root: Digest,
+    /// The blob with the times, modes and hard links.
+    pub(super) attributes: Digest,
     pub(super) files: HashMap<PathBuf, Digest>,
     /// The metadata of each file, folder and link at or below the paths. It is read before the
     /// content, so a file that changes meanwhile does not look newer than it is.
     pub(super) metadata: BTreeMap<PathBuf, Metadata>,
-    /// The files and the `Directory` messages.
+    /// All that a save of the tree needs.
     pub(super) blobs: HashMap<Digest, LocalBlob>,
     pub(super) content_bytes: u64,
-    /// The paths that were removed during the scan, and are not in the tree.
+    /// The paths that were removed or resized during the scan, and are not in the tree.
     pub(super) vanished: BTreeSet<PathBuf>,
 }
 
 /// The first half of a scan, which has read no file yet.
+#[derive(Default)]
 pub(super) struct TreeListing {
-    root: TreeNode,
     metadata: BTreeMap<PathBuf, Metadata>,
+    /// The target of each symlink.
+    targets: HashMap<PathBuf, String>,
     vanished: BTreeSet<PathBuf>,
 }
 
@@ -45,15 +52,22 @@ pub(super) struct TreeListing {
 struct DirectoryWalker<'a> {
     base: &'a Path,
     excluded: &'a BTreeSet<PathBuf>,
-    found: BTreeMap<PathBuf, Metadata>,
-    vanished: BTreeSet<PathBuf>,
+    listing: TreeListing,
 }
 
-enum TreeNode {
-    File { is_executable: bool },
-    Symlink(String),
-    Folder(BTreeMap<String, TreeNode>),
+/// The files of a scan that were read.
+#[derive(Default)]
+struct HashedFiles {
+    digests: HashMap<PathBuf, Digest>,
+    /// The bundles of the small files, in order.
+    bundles: Vec<Digest>,
+    /// Those bundles, and the larger files.
+    blobs: HashMap<Digest, LocalBlob>,
 }
+
+/// A bundle of the files at these paths, which are read again for its upload.
+#[derive(Debug)]
+struct UnreadBundle(Vec<PathBuf>);
 
 impl TreeListing {
     /// Lists those of `paths` that exist in `base`, as if the files `excluded` did not exist.
@@ -62,21 +76,16 @@ impl TreeListing {
         paths: &SavedPaths,
         excluded: &BTreeSet<PathBuf>,
     ) -> anyhow::Result<Self> {
-        let mut root = TreeNode::Folder(BTreeMap::new());
-        let mut walker =
-            DirectoryWalker { base, excluded, found: BTreeMap::new(), vanished: BTreeSet::new() };
+        let mut walker = DirectoryWalker { base, excluded, listing: Self::default() };
         for path in paths.outermost().filter(|path| base.join(path).symlink_metadata().is_ok()) {
-            let Some(listed) = walker.list(path)? else { continue };
-            let mut node = &mut root;
-            for name in path.iter().map(|name| name.to_string_lossy().into_owned()) {
-                let TreeNode::Folder(children) = node else {
-                    anyhow::bail!("{path:?} has changed")
-                };
-                node = children.entry(name).or_insert(TreeNode::Folder(BTreeMap::new()));
-            }
-            *node = listed;
+            walker.list(path)?;
         }
-        Ok(Self { root, metadata: walker.found, vanished: walker.vanished })
+        Ok(walker.listing)
+    }
+
+    /// The number of files, folders and links.
+    pub(super) fn item_count(&self) -> usize {
+        self.metadata.len()
     }
 
     /// The path and the size of the largest file.
@@ -94,32 +103,24 @@ impl TreeScan {
 
     /// Reads the files of `listing`.
     pub(super) fn hash(base: &Path, listing: TreeListing) -> anyhow::Result<Self> {
-        let TreeListing { root, mut metadata, mut vanished } = listing;
-        let files = metadata.iter().filter(|(_, it)| it.is_file()).map(|(path, _)| &**path);
-        let files = hash_all(base, &files.collect::<Vec<_>>())?;
+        let TreeListing { mut metadata, targets, mut vanished } = listing;
+        let HashedFiles { digests: files, bundles, mut blobs } = HashedFiles::of(base, &metadata)?;
         let unhashed =
-            metadata.extract_if(.., |path, it| it.is_file() && !files.contains_key(path));
+            metadata.extract_if(.., |path, found| found.is_file() && !files.contains_key(path));
         vanished.extend(unhashed.map(|(path, _)| path));
-        let mut scan = Self {
-            root: Digest::empty(Function::Sha256),
+        let items = items_of(&metadata, &files, targets);
+        let encoded = saved_tree::encode(&items, bundles, metadata.values());
+        blobs
+            .extend(encoded.blobs.into_iter().map(|(blob, bytes)| (blob, LocalBlob::Bytes(bytes))));
+        Ok(Self {
+            root: encoded.root,
+            attributes: encoded.attributes,
+            content_bytes: files.values().map(Digest::size_bytes).sum(),
             files,
-            vanished,
             metadata,
-            blobs: HashMap::new(),
-            content_bytes: 0,
-        };
-        if let TreeNode::Folder(children) = root {
-            scan.root = scan.add_folder(base, Path::new(""), children);
-        }
-        Ok(scan)
-    }
-
-    /// Adds the blob with the times, modes and hard links, and returns its digest.
-    pub(super) fn add_attributes(&mut self) -> Digest {
-        let encoded = attributes::encode(self.metadata.values());
-        let digest = Digest::of(Function::Sha256, &encoded);
-        self.blobs.insert(digest, LocalBlob::Bytes(encoded.into()));
-        digest
+            blobs,
+            vanished,
+        })
     }
 
     /// The files that were written, replaced or removed since the scan listed them.
@@ -131,88 +132,125 @@ impl TreeScan {
         };
         self.files.keys().filter(has_changed).cloned().collect()
     }
-
-    fn add_folder(
-        &mut self,
-        base: &Path,
-        folder: &Path,
-        children: BTreeMap<String, TreeNode>,
-    ) -> Digest {
-        let mut directory = reapi::Directory::default();
-        for (name, node) in children {
-            let path = folder.join(&name);
-            match node {
-                TreeNode::File { is_executable } => {
-                    let Some(&digest) = self.files.get(&path) else { continue };
-                    self.content_bytes += digest.size_bytes();
-                    self.blobs.entry(digest).or_insert_with(|| LocalBlob::File(base.join(path)));
-                    let digest = Some(digest.to_proto());
-                    let file =
-                        reapi::FileNode { name, digest, is_executable, ..Default::default() };
-                    directory.files.push(file);
-                }
-                TreeNode::Symlink(target) => {
-                    directory.symlinks.push(reapi::SymlinkNode {
-                        name,
-                        target,
-                        ..Default::default()
-                    });
-                }
-                TreeNode::Folder(children) => {
-                    let digest = Some(self.add_folder(base, &path, children).to_proto());
-                    directory.directories.push(reapi::DirectoryNode { name, digest });
-                }
-            }
-        }
-        let bytes = directory.encode_to_vec();
-        let digest = Digest::of(Function::Sha256, &bytes);
-        self.blobs.insert(digest, LocalBlob::Bytes(bytes.into()));
-        digest
-    }
 }
 
 impl DirectoryWalker<'_> {
-    /// `None` for a socket, a pipe, a device, and what is gone or left out. Adds all else to
-    /// `found`.
-    fn list(&mut self, relative: &Path) -> anyhow::Result<Option<TreeNode>> {
+    /// Leaves out a socket, a pipe, a device, and what is gone or excluded.
+    fn list(&mut self, relative: &Path) -> anyhow::Result<()> {
         if self.excluded.contains(relative) {
-            return Ok(None);
+            return Ok(());
         }
         match self.list_existing(relative) {
             Err(error) if error.downcast_ref().is_some_and(is_gone) => {
-                self.found.retain(|path, _| !path.starts_with(relative));
-                self.vanished.insert(relative.to_owned());
-                Ok(None)
+                self.listing.metadata.retain(|path, _| !path.starts_with(relative));
+                self.listing.vanished.insert(relative.to_owned());
+                Ok(())
             }
             listed => listed,
         }
     }
 
-    fn list_existing(&mut self, relative: &Path) -> anyhow::Result<Option<TreeNode>> {
+    fn list_existing(&mut self, relative: &Path) -> anyhow::Result<()> {
         let path = &self.base.join(relative);
         let cannot_read = || format!("cannot read {}", path.display());
         let not_text = || format!("a name or link in {} is not UTF-8", path.display());
         let metadata = path.symlink_metadata().with_context(cannot_read)?;
-        if !(metadata.is_symlink() || metadata.is_file() || metadata.is_dir()) {
-            return Ok(None);
+        let kind = metadata.file_type();
+        if kind.is_symlink() || kind.is_file() || kind.is_dir() {
+            self.listing.metadata.insert(relative.to_owned(), metadata);
         }
-        self.found.insert(relative.to_owned(), metadata.clone());
-        if metadata.is_symlink() {
+        if kind.is_symlink() {
             let target = path.read_link().with_context(cannot_read)?;
-            return Ok(Some(TreeNode::Symlink(target.to_str().with_context(not_text)?.to_owned())));
+            let target = target.to_str().with_context(not_text)?;
+            self.listing.targets.insert(relative.to_owned(), target.to_owned());
+        } else if kind.is_dir() {
+            for entry in fs::read_dir(path).with_context(cannot_read)? {
+                let name = entry.with_context(cannot_read)?.file_name();
+                self.list(&relative.join(name.to_str().with_context(not_text)?))?;
+            }
         }
-        if metadata.is_file() {
-            let is_executable = metadata.permissions().mode() & 0o100 != 0;
-            return Ok(Some(TreeNode::File { is_executable }));
-        }
-        let mut children = BTreeMap::new();
-        for entry in fs::read_dir(path).with_context(cannot_read)? {
-            let entry = entry.with_context(cannot_read)?;
-            let name = entry.file_name().into_string().ok().with_context(not_text)?;
-            children.extend(self.list(&relative.join(&name))?.map(|node| (name, node)));
-        }
-        Ok(Some(TreeNode::Folder(children)))
+        Ok(())
     }
+}
+
+impl HashedFiles {
+    /// Omits the files that are gone, and those that have passed the size limit of a bundle's
+    /// members since they were listed.
+    fn of(base: &Path, metadata: &BTreeMap<PathBuf, Metadata>) -> anyhow::Result<Self> {
+        let files = metadata.iter().filter(|(_, found)| found.is_file());
+        let (small, large): (Vec<_>, Vec<_>) =
+            files.partition(|(_, found)| found.len() <= MAX_MEMBER_BYTES);
+        let large = Vec::from_iter(large.iter().map(|(path, _)| path.as_path()));
+        let mut hashed = Self { digests: hash_all(base, &large)?, ..Self::default() };
+        hashed.digests.retain(|_, digest| digest.size_bytes() > MAX_MEMBER_BYTES);
+        for (path, digest) in &hashed.digests {
+            hashed.blobs.insert(*digest, LocalBlob::File(base.join(path)));
+        }
+        let mut bundler = Bundler::default();
+        let mut paths = HashMap::new();
+        for (path, _) in small {
+            let content = match read_member(&base.join(path)) {
+                Ok(Some(content)) => content,
+                Err(error) if !is_gone(&error) => {
+                    return Err(error).context(format!("cannot read {}", path.display()));
+                }
+                Ok(None) | Err(_) => continue,
+            };
+            let digest = Digest::of(Function::Sha256, &content);
+            hashed.digests.insert(path.clone(), digest);
+            paths.insert(digest, path.as_path());
+            if let Some(bundle) = bundler.add(digest, &content) {
+                hashed.add_bundle(&bundle, base, &paths);
+            }
+        }
+        if let Some(bundle) = bundler.finish() {
+            hashed.add_bundle(&bundle, base, &paths);
+        }
+        Ok(hashed)
+    }
+
+    fn add_bundle(&mut self, bundle: &Bundle, base: &Path, paths: &HashMap<Digest, &Path>) {
+        let members = bundle.members.iter().map(|member| base.join(paths[member]));
+        self.blobs
+            .insert(bundle.digest, LocalBlob::Made(Arc::new(UnreadBundle(members.collect()))));
+        self.bundles.push(bundle.digest);
+    }
+}
+
+impl MadeBlob for UnreadBundle {
+    /// The node refuses the bundle if a file has changed since the scan.
+    fn make(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for path in &self.0 {
+            let content = read_member(path).map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display()))
+            })?;
+            bytes.extend(content.unwrap_or_default());
+        }
+        Ok(bytes)
+    }
+}
+
+/// All that has `metadata`, and the folders above it.
+fn items_of(
+    metadata: &BTreeMap<PathBuf, Metadata>,
+    files: &HashMap<PathBuf, Digest>,
+    mut targets: HashMap<PathBuf, String>,
+) -> Vec<Item> {
+    let mut items = Vec::<Item>::with_capacity(metadata.len());
+    for (path, found) in metadata {
+        // The folders that the previous item is in are listed already.
+        let is_new =
+            |folder: &&Path| items.last().is_none_or(|(last, _)| !last.starts_with(folder));
+        let above = Vec::from_iter(path.ancestors().skip(1).take_while(is_new));
+        items.extend(above.into_iter().rev().map(|folder| (folder.to_owned(), EntryKind::Folder)));
+        let kind = match files.get(path) {
+            Some(&digest) => EntryKind::File { digest, is_executable: found.mode() & 0o100 != 0 },
+            None => targets.remove(path).map_or(EntryKind::Folder, EntryKind::Symlink),
+        };
+        items.push((path.clone(), kind));
+    }
+    items
 }
 
 fn is_gone(error: &io::Error) -> bool {

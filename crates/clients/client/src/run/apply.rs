@@ -3,16 +3,17 @@
 
 mod changes;
 
-use std::{env, fs, path::PathBuf};
+use std::{collections::HashMap, env, fs, path::PathBuf};
 
 use anyhow::Context as _;
 use bbb_action_diff::Printable;
 use bbb_digest::{Digest, Function};
 use bbb_git::{
-    CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change, ChangedContent,
-    ChangesRequest,
+    BundlePlace, CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change,
+    ChangedContent, ChangesRequest,
 };
 use bbb_reapi::proto::reapi;
+use bbb_store::bundle::Place;
 
 use self::changes::Applier;
 use super::{CHECKOUT, git::Checkout, listing::Listing, notices, scan::ScannedFiles};
@@ -38,7 +39,11 @@ pub(super) fn output_paths(checkout: &Checkout) -> [String; 2] {
 impl SentCheckout<'_> {
     /// The file that asks for the changes, with its path in the input root.
     pub(super) fn request(&self) -> anyhow::Result<(String, Vec<u8>)> {
-        let mut request = ChangesRequest { checkout: CHECKOUT.into(), ..ChangesRequest::default() };
+        let mut request = ChangesRequest {
+            checkout: CHECKOUT.into(),
+            accepts_bundles: true,
+            ..ChangesRequest::default()
+        };
         let read =
             |path: PathBuf| Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned());
         for listed in &self.listing.repositories {
@@ -79,19 +84,26 @@ impl SentCheckout<'_> {
         anyhow::ensure!(list.size_bytes() <= MAX_LIST_BYTES, "their list is too long");
         let (_, json) = cas.read([list]).await?.pop().context("their list is missing")?;
         let mut changes = Vec::new();
+        let mut places = HashMap::new();
         for Change { path, content } in serde_json::from_slice::<Vec<Change>>(&json)? {
             let kind = match content {
                 None => None,
                 Some(ChangedContent::Symlink(target)) => Some(EntryKind::Symlink(target)),
-                Some(ChangedContent::File { hash, size_bytes, is_executable }) => {
+                Some(ChangedContent::File { hash, size_bytes, is_executable, bundle }) => {
                     let digest = Digest::parse(Function::Sha256, &hash, size_bytes.try_into()?)?;
+                    if let Some(BundlePlace { hash, size_bytes, offset }) = bundle {
+                        let bundle =
+                            Digest::parse(Function::Sha256, &hash, size_bytes.try_into()?)?;
+                        places.insert(digest, Place { bundle, offset });
+                    }
                     Some(EntryKind::File { digest, is_executable })
                 }
             };
             changes.push((path, kind));
         }
         let mut applier = Applier::new(self);
-        cas.download(&applier.stage(&changes)?, &Progress::new("Fetching")).await?;
+        cas.download_bundled(&applier.stage(&changes)?, &places, &Progress::new("Fetching"))
+            .await?;
         let written = applier.write_all(changes)?;
         if !written.applied.is_empty() {
             warn(&format!("applied the changes of {}", notices::some_of(&written.applied)));

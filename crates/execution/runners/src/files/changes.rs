@@ -9,14 +9,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bbb_digest::Function;
+use bbb_digest::{Digest, Function};
 use bbb_git::{
-    CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change, ChangedContent,
-    ChangesRequest, IgnoreRules,
+    BundlePlace, CHANGED_CONTENT_FOLDER, CHANGES_FILE, CHANGES_REQUEST_FILE, Change,
+    ChangedContent, ChangesRequest, IgnoreRules,
 };
 use bbb_reapi::FileNode;
 use bbb_sandbox_api::remove_tree;
-use bbb_store::{HashedFile, Subtree};
+use bbb_store::{HashedFile, Subtree, bundle::Place};
 use bbb_worker::{
     parts::{BLOCK_BYTES, SharedFolder},
     untrusted::{FileStamp, clear, deeper, names, open_at, open_folder},
@@ -24,6 +24,7 @@ use bbb_worker::{
 use rustix::fs::{AtFlags, FileType, OFlags};
 
 use super::{ReadBlob, sync::PlacedFolder};
+use crate::copies::{Copies, FileContent};
 
 const MAX_CHANGES: usize = 1_000_000;
 const MAX_REQUEST_BYTES: u64 = 512 << 20;
@@ -45,15 +46,21 @@ pub(crate) struct ReturnFolder {
 /// One pass over the checkout.
 struct Search<'a> {
     request: ChangesRequest,
-    /// Where the changed files are copied to. Without it, the files that were not sent are removed.
-    content_folder: Option<&'a Path>,
-    left_bytes: u64,
+    /// Gets the changed files. Without it, the files that were not sent are removed.
+    returned: Option<&'a mut ReturnedFiles>,
     /// Those of the current repository, the strongest last, each with the length of its folder.
     rules: Vec<(usize, IgnoreRules)>,
     /// Each with the mtime of its file.
     changes: Vec<((i64, u64), Change)>,
     /// The files that were written again with the same content.
     touched: Vec<String>,
+}
+
+/// The content of the changed files.
+struct ReturnedFiles {
+    copies: Copies,
+    /// How many more bytes they may take.
+    left_bytes: u64,
 }
 
 /// A folder of the checkout.
@@ -109,15 +116,33 @@ pub(super) fn collect(
     remove_tree(&list)?;
     remove_tree(&content_folder)?;
     fs::create_dir(&content_folder)?;
-    let copies = Some((&*content_folder, target.max_bytes));
-    let mut search = Search::run((root, placed), tree, read_blob, copies)?;
-    let placed = placed.folders.entry(CString::new(search.request.checkout)?).or_default();
-    search.changes.sort_by(|left, right| (left.0, &left.1.path).cmp(&(right.0, &right.1.path)));
-    let changes = Vec::from_iter(search.changes.into_iter().map(|(_, change)| change));
+    let mut returned =
+        ReturnedFiles { copies: Copies::new(content_folder), left_bytes: target.max_bytes };
+    let Search { request, mut changes, touched, .. } =
+        Search::run((root, placed), tree, read_blob, Some(&mut returned))?;
+    let placed = placed.folders.entry(CString::new(request.checkout)?).or_default();
+    changes.sort_by(|left, right| (left.0, &left.1.path).cmp(&(right.0, &right.1.path)));
+    let mut changes = Vec::from_iter(changes.into_iter().map(|(_, change)| change));
+    add_places(&mut changes, &returned.copies.finish()?.places);
     fs::write(list, serde_json::to_vec(&changes)?)?;
     let changed = changes.iter().map(|change| (&change.path, change.content.is_some()));
-    let mut all = changed.chain(search.touched.iter().map(|path| (path, true)));
+    let mut all = changed.chain(touched.iter().map(|path| (path, true)));
     all.try_for_each(|(path, exists)| hand_over(placed, path, exists))
+}
+
+/// Says of each small file where it is in its bundle, which is known only once that is full.
+fn add_places(changes: &mut [Change], places: &HashMap<Digest, Place>) {
+    let places: HashMap<_, _> =
+        places.iter().map(|(file, place)| (file.hex().as_str().to_owned(), place)).collect();
+    for change in changes {
+        if let Some(ChangedContent::File { hash, bundle, .. }) = &mut change.content {
+            *bundle = places.get(hash).map(|place| BundlePlace {
+                hash: place.bundle.hex().as_str().to_owned(),
+                size_bytes: place.bundle.size_bytes(),
+                offset: place.offset,
+            });
+        }
+    }
 }
 
 fn request_in(tree: &Subtree) -> Option<&FileNode> {
@@ -147,12 +172,11 @@ fn hand_over(mut placed: &mut PlacedFolder, path: &str, exists: bool) -> io::Res
 }
 
 impl<'a> Search<'a> {
-    /// `copies` is the folder for the changed files, and how many bytes it may get.
     fn run(
         (root, placed): (&File, &PlacedFolder),
         tree: &Subtree,
         read_blob: &ReadBlob<'_>,
-        copies: Option<(&'a Path, u64)>,
+        returned: Option<&'a mut ReturnedFiles>,
     ) -> io::Result<Self> {
         let request = request_in(tree).filter(|file| file.digest.size_bytes() <= MAX_REQUEST_BYTES);
         let mut json = Vec::new();
@@ -168,9 +192,8 @@ impl<'a> Search<'a> {
             is_ignored: false,
             depth: 0,
         };
-        let (content_folder, left_bytes) = copies.unzip();
-        let (left_bytes, (rules, changes, touched)) = (left_bytes.unwrap_or(0), Default::default());
-        let mut search = Self { request, content_folder, left_bytes, rules, changes, touched };
+        let mut search =
+            Self { request, returned, rules: Vec::new(), changes: Vec::new(), touched: Vec::new() };
         search.folder(checkout).map(|()| search)
     }
 
@@ -233,7 +256,7 @@ impl<'a> Search<'a> {
                 if is_left_out {
                     continue;
                 }
-                let Some(copies) = self.content_folder else {
+                let Some(returned) = &mut self.returned else {
                     if sent.is_none() {
                         clear(folder.file, &name)?;
                         let path = String::from_utf8_lossy(&path).into_owned();
@@ -243,7 +266,7 @@ impl<'a> Search<'a> {
                 };
                 let path = text_of(path)?;
                 let content = if kind.is_file() {
-                    let changed = self.changed_file((folder.file, &name), sent, copies);
+                    let changed = returned.add((folder.file, &name), sent, &self.request);
                     changed.map_err(|error| naming(&path, &error))?
                 } else {
                     changed_symlink(folder.file, &name, sent)
@@ -293,36 +316,6 @@ impl<'a> Search<'a> {
         strongest_first.find_map(|(start, it)| it.ignores(&path[*start..], is_folder)) == Some(true)
     }
 
-    /// Copies a file, unless it is the one that was `sent`.
-    fn changed_file(
-        &mut self,
-        (at, name): (&File, &CStr),
-        sent: Option<Sent<'_>>,
-        content_folder: &Path,
-    ) -> io::Result<Option<ChangedContent>> {
-        let source = open_at(at, name, OFlags::RDONLY)?;
-        let stat = rustix::fs::fstat(&source)?;
-        let size_bytes = stat.st_size.cast_unsigned();
-        let is_executable = stat.st_mode & 0o100 != 0;
-        let left_bytes = self.left_bytes.checked_sub(size_bytes.saturating_add(BLOCK_BYTES));
-        let left_bytes = left_bytes.ok_or(io::ErrorKind::StorageFull)?;
-        let copy = content_folder.join("new");
-        io::copy(&mut source.take(size_bytes), &mut File::create(&copy)?)?;
-        let digest = HashedFile::hash(Function::Sha256, &copy)?.digest();
-        if let Some(Sent::File(node)) = sent
-            && (node.digest, node.is_executable) == (digest, is_executable)
-        {
-            return fs::remove_file(copy).map(|()| None);
-        }
-        self.left_bytes = left_bytes;
-        let hash = digest.hex().as_str().to_owned();
-        // The message of one folder could not list them all.
-        let folder = content_folder.join(&hash[..2]);
-        fs::create_dir_all(&folder)?;
-        fs::rename(copy, folder.join(&hash))?;
-        Ok(Some(ChangedContent::File { hash, size_bytes: digest.size_bytes(), is_executable }))
-    }
-
     /// Adds these entries of the folder at `path`, with all that was sent below them.
     fn add_removed(
         &mut self,
@@ -345,6 +338,47 @@ impl<'a> Search<'a> {
         }
         self.changes.push((mtime, change));
         Ok(())
+    }
+}
+
+impl ReturnedFiles {
+    /// Copies a file, unless it is the one that was `sent`.
+    fn add(
+        &mut self,
+        (at, name): (&File, &CStr),
+        sent: Option<Sent<'_>>,
+        request: &ChangesRequest,
+    ) -> io::Result<Option<ChangedContent>> {
+        let source = open_at(at, name, OFlags::RDONLY)?;
+        let stat = rustix::fs::fstat(&source)?;
+        let size_bytes = stat.st_size.cast_unsigned();
+        let is_executable = stat.st_mode & 0o100 != 0;
+        let left_bytes = self.left_bytes.checked_sub(size_bytes.saturating_add(BLOCK_BYTES));
+        let left_bytes = left_bytes.ok_or(io::ErrorKind::StorageFull)?;
+        let content = self.copies.read(source, size_bytes)?;
+        let digest = match &content {
+            FileContent::Small { digest, .. } => *digest,
+            FileContent::Large(copy) => HashedFile::hash(Function::Sha256, copy)?.digest(),
+        };
+        if let Some(Sent::File(node)) = sent
+            && (node.digest, node.is_executable) == (digest, is_executable)
+        {
+            if let FileContent::Large(copy) = content {
+                fs::remove_file(copy)?;
+            }
+            return Ok(None);
+        }
+        self.left_bytes = left_bytes;
+        if let FileContent::Small { bytes, .. } = content {
+            if request.accepts_bundles {
+                self.copies.add_to_bundle(digest, &bytes)?;
+            } else {
+                self.copies.write(&bytes)?;
+            }
+        }
+        let hash = digest.hex().as_str().to_owned();
+        let size_bytes = digest.size_bytes();
+        Ok(Some(ChangedContent::File { hash, size_bytes, is_executable, bundle: None }))
     }
 }
 

@@ -2,7 +2,7 @@
 //! the worker's stores like inputs, so a worker fetches only those that it lacks.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::HashMap,
     fs::{self, File},
     io::{self, Write as _},
     os::unix::fs::symlink,
@@ -12,17 +12,20 @@ use std::{
 
 use bbb_digest::Digest;
 use bbb_store::{
-    CasExt as _, Stores, Subtree, TransferPlan,
+    CasExt as _, Stores, TransferPlan,
     attributes::{self, Attributes, ModeAndMtime},
+    bundle::{MAX_BUNDLE_BYTES, Place},
+    saved_tree::EntryKind,
 };
 use bbb_worker::{
     Error,
     parts::{FolderPart, SharedFolder, blocking_io},
 };
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::{runtime::Handle, sync::Semaphore};
 
-use super::{MAX_ITEMS, PARTS, Save, SaveSize};
+use super::{PARTS, Save, SaveSize, listing::Listing};
 use crate::{
     call::Call,
     files::copy_blob,
@@ -32,7 +35,7 @@ use crate::{
 const WHAT: &str = "restore a save";
 
 /// A larger file is written while it is read.
-const MAX_BUFFERED_BYTES: u64 = 256 << 10;
+const MAX_BUFFERED_BYTES: u64 = MAX_BUNDLE_BYTES;
 
 const CONCURRENT_WRITES: usize = 8;
 
@@ -41,6 +44,8 @@ pub(crate) struct Restore {
     pub(crate) size: SaveSize,
     /// Parents come first.
     items: Vec<Item>,
+    /// The files that are in bundles.
+    places: HashMap<Digest, Place>,
     stores: Stores,
     concurrency: usize,
 }
@@ -59,17 +64,14 @@ enum Kind {
     Folder,
 }
 
-enum Entry<'a> {
-    Leaf(Kind),
-    Folder(&'a Subtree),
-}
+/// The files that come from one blob: the position of each among the items, and its digest.
+type FilesOfBlob = Vec<(usize, Digest)>;
 
-/// One pass over the tree of a save.
+/// One pass over the listing of a save.
 struct Selection {
     restore: Restore,
     kept: KeptPaths,
-    /// One for each item that is still to come, with its number.
-    attributes: std::iter::Enumerate<std::vec::IntoIter<Attributes>>,
+    has_image: bool,
     /// By the number of its first name in the save, the place of each file among the chosen items.
     originals: HashMap<usize, usize>,
 }
@@ -78,31 +80,22 @@ impl Restore {
     /// Reads the list of the files of `save`, and chooses those that the job of `call` inherits.
     pub(crate) async fn plan(call: &Call, save: &Save) -> Result<Self, Error> {
         let stores = call.runners.worker.coordinator.stores_of_caller(call.prepared.task());
-        let [root, list] = save.stored.digests;
-        let tree = stores.trees.subtree(root).await.map_err(|error| Error::fault(WHAT, error))?;
-        let count = tree.totals().nodes.min(MAX_ITEMS + PARTS.len() as u64) + 1;
-        let list = stores.cas.get_bytes(list, count * attributes::MAX_ITEM_BYTES).await;
-        let list = list.map_err(|error| Error::fault(WHAT, error))?;
+        let Listing { items, attributes, places } =
+            Listing::read(&stores, save.stored.digests).await?;
         let concurrency = call.runners.worker.settings.download_concurrency;
-        let restore = Self { size: call.runners.empty_save(), items: vec![], stores, concurrency };
-        let kept = call.kept_paths();
-        let has_image = call.prepared.has_image();
+        let size = call.runners.empty_save();
+        let mut selection = Selection {
+            restore: Self { size, items: Vec::new(), places, stores, concurrency },
+            kept: call.kept_paths(),
+            has_image: call.prepared.has_image(),
+            originals: HashMap::new(),
+        };
         let select = move || {
-            let list = attributes::decode(&list, tree.totals().nodes as usize + 1);
-            let list = list.ok_or_else(|| io::Error::other("its attributes are not valid"))?;
-            let mut attributes = list.into_iter().enumerate();
-            let originals = HashMap::new();
-            let _of_root = attributes.next();
-            let mut selection = Selection { restore, kept, attributes, originals };
-            for (name, entry) in entries_of(&tree) {
-                let part = PARTS.iter().find(|(known, ..)| *known == name);
-                let part = part.filter(|(_, part, _)| has_image || *part != FolderPart::ImageUpper);
-                match (part, entry) {
-                    (Some((_, part, seen_at)), Entry::Folder(below)) => {
-                        selection.attributes.next();
-                        selection.folder(below, part.name().as_ref(), seen_at.as_ref())?;
-                    }
-                    (_, entry) => selection.skip(&entry),
+            for (number, ((path, kind), attributes)) in
+                items.into_iter().zip(attributes).enumerate()
+            {
+                if let Some(path) = selection.destination(&path, &kind) {
+                    selection.choose(number, path, kind, &attributes)?;
                 }
             }
             io::Result::Ok(selection.restore)
@@ -110,7 +103,7 @@ impl Restore {
         blocking_io(WHAT, select).await
     }
 
-    /// No process may have run in `folder`. A tree repeats no name, so no path leads through a
+    /// No process may have run in `folder`. A listing repeats no name, so no path leads through a
     /// symlink of the save.
     pub(crate) async fn write(self: Arc<Self>, folder: &SharedFolder) -> Result<(), Error> {
         let this = Arc::clone(&self);
@@ -120,14 +113,10 @@ impl Restore {
             folders.try_for_each(|item| fs::create_dir(top.path().join(&item.path)))
         };
         blocking_io(WHAT, make_folders).await?;
-        let files = self.items.iter().enumerate().filter_map(|(index, item)| match item.kind {
-            Kind::File(digest) => Some((index, digest)),
-            _ => None,
-        });
-        let (indices, digests): (Vec<_>, Vec<_>) = files.unzip();
+        let (blobs, files) = self.files_by_blob();
         let writes = Semaphore::new(CONCURRENT_WRITES);
-        let write = |at: usize| self.write_file(folder, (indices[at], digests[at]), &writes);
-        TransferPlan::batched(&digests, self.concurrency)
+        let write = |at: usize| self.write_files(folder, blobs[at], files[at].clone(), &writes);
+        TransferPlan::batched(&blobs, self.concurrency)
             .run(write)
             .boxed()
             .try_collect::<()>()
@@ -138,70 +127,104 @@ impl Restore {
         blocking_io(WHAT, finish).await
     }
 
-    async fn write_file(
+    /// The blobs to read, in the order of the save, and the files of each.
+    fn files_by_blob(&self) -> (Vec<Digest>, Vec<FilesOfBlob>) {
+        let mut blobs = Vec::new();
+        let mut files = Vec::<FilesOfBlob>::new();
+        let mut positions = HashMap::new();
+        for (index, item) in self.items.iter().enumerate() {
+            let Kind::File(digest) = item.kind else { continue };
+            let blob = self.places.get(&digest).map_or(digest, |place| place.bundle);
+            let position = *positions.entry(blob).or_insert(blobs.len());
+            if position == blobs.len() {
+                blobs.push(blob);
+                files.push(Vec::new());
+            }
+            files[position].push((index, digest));
+        }
+        (blobs, files)
+    }
+
+    async fn write_files(
         self: &Arc<Self>,
         folder: &SharedFolder,
-        (index, digest): (usize, Digest),
+        blob: Digest,
+        files: FilesOfBlob,
         writes: &Semaphore,
     ) -> Result<(), Error> {
-        let mut small = None;
-        if !digest.is_empty() && digest.size_bytes() <= MAX_BUFFERED_BYTES {
-            let bytes = self.stores.cas.get_bytes(digest, MAX_BUFFERED_BYTES).await;
-            small = Some(bytes.map_err(|error| Error::fault(WHAT, error))?);
-        }
+        let buffered = match blob.size_bytes() {
+            0 => Some(Bytes::new()),
+            1..=MAX_BUFFERED_BYTES => {
+                let bytes = self.stores.cas.get_bytes(blob, MAX_BUFFERED_BYTES).await;
+                Some(bytes.map_err(|error| Error::fault(WHAT, error))?)
+            }
+            _ => None,
+        };
         let _turn = writes.acquire().await;
         let this = Arc::clone(self);
         let folder = Arc::clone(folder);
         let runtime = Handle::current();
         let write = move || {
-            let Item { path, attributes, .. } = &this.items[index];
-            let mut file = File::create_new(folder.path().join(path))?;
-            match small {
-                Some(bytes) => file.write_all(&bytes)?,
-                None => runtime.block_on(copy_blob(&*this.stores.cas, digest, &mut file))?,
+            for (index, digest) in files {
+                let Item { path, attributes, .. } = &this.items[index];
+                let mut file = File::create_new(folder.path().join(path))?;
+                match &buffered {
+                    Some(bytes) => file.write_all(this.content_in(bytes, digest)?)?,
+                    None => runtime.block_on(copy_blob(&*this.stores.cas, digest, &mut file))?,
+                }
+                attributes.apply(&file)?;
             }
-            attributes.apply(&file)
+            io::Result::Ok(())
         };
         blocking_io(WHAT, write).await
+    }
+
+    /// The content of `file` in the bytes of its blob.
+    fn content_in<'a>(&self, blob: &'a [u8], file: Digest) -> io::Result<&'a [u8]> {
+        let Some(place) = self.places.get(&file) else { return Ok(blob) };
+        place.content(file, blob).ok_or_else(|| io::Error::other("a bundle lacks one of its files"))
     }
 }
 
 impl Selection {
-    /// Chooses among the entries of a folder, which a command sees at `seen_at`.
-    fn folder(&mut self, tree: &Subtree, path: &Path, seen_at: &Path) -> io::Result<()> {
-        for (name, entry) in entries_of(tree) {
-            let path = path.join(name);
-            let seen_at = seen_at.join(name);
-            match (self.kept.fate(&seen_at), entry) {
-                (Fate::Removed, entry) | (Fate::AboveKept, entry @ Entry::Leaf(_)) => {
-                    self.skip(&entry);
-                }
-                (_, Entry::Leaf(kind)) => self.choose(path, kind)?,
-                (_, Entry::Folder(below)) => {
-                    self.choose(path.clone(), Kind::Folder)?;
-                    self.folder(below, &path, &seen_at)?;
-                }
-            }
+    /// The path in the runner's folder of an item that the job inherits. The job then also inherits
+    /// the folders above the item.
+    fn destination(&self, path: &Path, kind: &EntryKind) -> Option<PathBuf> {
+        let mut names = path.iter();
+        let top = names.next()?;
+        let below = names.as_path();
+        let (_, part, seen_at) = PARTS.iter().find(|(name, ..)| top == *name)?;
+        if below.as_os_str().is_empty() || *part == FolderPart::ImageUpper && !self.has_image {
+            return None;
         }
-        Ok(())
+        let is_inherited = match self.kept.fate(&Path::new(seen_at).join(below)) {
+            Fate::Kept | Fate::PartlyKept => true,
+            Fate::AboveKept => *kind == EntryKind::Folder,
+            Fate::Removed => false,
+        };
+        is_inherited.then(|| Path::new(part.name()).join(below))
     }
 
-    fn choose(&mut self, path: PathBuf, mut kind: Kind) -> io::Result<()> {
-        let (number, attributes) = self.attributes.next().ok_or(io::ErrorKind::InvalidData)?;
+    fn choose(
+        &mut self,
+        number: usize,
+        path: PathBuf,
+        kind: EntryKind,
+        attributes: &Attributes,
+    ) -> io::Result<()> {
         let Restore { items, size, .. } = &mut self.restore;
-        if let Kind::File(digest) = kind {
-            let first = attributes.hard_link.unwrap_or(number);
-            let original = items.get(*self.originals.entry(first).or_insert(items.len()));
-            kind = original.map_or(Kind::File(digest), |item| Kind::HardLink(item.path.clone()));
-        }
+        let kind = match kind {
+            EntryKind::File { digest, .. } => {
+                let first = attributes.hard_link.unwrap_or(number);
+                let original = items.get(*self.originals.entry(first).or_insert(items.len()));
+                original.map_or(Kind::File(digest), |item| Kind::HardLink(item.path.clone()))
+            }
+            EntryKind::Symlink(target) => Kind::Symlink(target),
+            EntryKind::Folder => Kind::Folder,
+        };
         size.add(if let Kind::File(digest) = kind { digest.size_bytes() } else { 0 })?;
         items.push(Item { path, kind, attributes: attributes.mode_and_mtime });
         Ok(())
-    }
-
-    fn skip(&mut self, entry: &Entry<'_>) {
-        let below = if let Entry::Folder(tree) = entry { tree.totals().nodes } else { 0 };
-        self.attributes.nth(below as usize);
     }
 }
 
@@ -218,15 +241,4 @@ impl Item {
             }
         }
     }
-}
-
-/// In the order of the attributes.
-fn entries_of(tree: &Subtree) -> BTreeMap<&str, Entry<'_>> {
-    let directory = tree.directory();
-    let files = directory.files.iter().map(|node| (&node.name, Kind::File(node.digest)));
-    let symlinks =
-        directory.symlinks.iter().map(|node| (&node.name, Kind::Symlink(node.target.clone())));
-    let leaves = files.chain(symlinks).map(|(name, kind)| (name.as_str(), Entry::Leaf(kind)));
-    let folders = tree.children().map(|(node, below)| (node.name.as_str(), Entry::Folder(below)));
-    leaves.chain(folders).collect()
 }

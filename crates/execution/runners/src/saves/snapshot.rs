@@ -5,19 +5,20 @@ use std::{
     collections::BTreeSet,
     ffi::CStr,
     fs::{File, Metadata},
-    io::{self, Read as _},
+    io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
 use bbb_digest::{Digest, Function};
-use bbb_reapi::{FileName, NodeProperties, TreeBuilder};
-use bbb_store::{HashedFile, attributes};
+use bbb_store::{
+    HashedFile,
+    saved_tree::{self, EntryKind},
+};
 use bbb_worker::{
-    parts::{FolderPart, OutputBlobs, OutputNode, SharedFolder, add_directory},
+    parts::{FolderPart, OutputBlobs, SharedFolder},
     untrusted::{deeper, names, open_at},
 };
-use bytes::Bytes;
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,
@@ -25,106 +26,127 @@ use rustix::{
 
 use super::{PARTS, SaveSize};
 use crate::{
+    copies::{Copies, FileContent},
     files::{RunnerFiles, os_str, sync::PlacedFolder},
     kept::{Fate, KeptPaths},
 };
 
-/// A save that has not been hashed.
+/// A save whose large files have not been hashed.
 pub(super) struct Snapshot {
-    /// Has a copy of each file, under its index.
+    /// Has the copies of the files.
     pub(super) folder: SharedFolder,
     pub(super) size: SaveSize,
     /// Those of the paths that the job has named at which it has made nothing.
     pub(super) absent: BTreeSet<PathBuf>,
-    /// The metadata of all items, in the order of their paths.
-    items: Vec<Metadata>,
-    copies: Vec<PathBuf>,
-    parts: Entries,
+    /// In the order of their paths.
+    items: Vec<Item>,
+    copies: Copies,
 }
 
-type Entries = Vec<(FileName, OutputNode)>;
+struct Item {
+    /// Its path in the save.
+    path: PathBuf,
+    content: Content,
+    metadata: Metadata,
+}
+
+enum Content {
+    Known(EntryKind),
+    /// A large file, with the path of its copy.
+    Unhashed(PathBuf),
+}
+
+/// An entry of a runner.
+#[derive(Clone, Copy)]
+struct Position<'a> {
+    /// Its path in the save.
+    saved_at: &'a Path,
+    /// The path at which a command sees it.
+    seen_at: &'a Path,
+    placed: Option<&'a PlacedFolder>,
+}
 
 impl Snapshot {
     pub(super) fn new(folder: SharedFolder, size: SaveSize, named: BTreeSet<PathBuf>) -> Self {
-        Self {
-            folder,
-            size,
-            absent: named,
-            items: Vec::new(),
-            copies: Vec::new(),
-            parts: Vec::new(),
-        }
+        let copies = Copies::new(folder.part(FolderPart::Root));
+        Self { folder, size, absent: named, items: Vec::new(), copies }
     }
 
     /// Copies what is `kept`, without the sent files and their repositories.
     pub(super) fn take(mut self, files: &RunnerFiles, kept: &KeptPaths) -> io::Result<Self> {
-        self.items.push(files.folder.path().metadata()?);
-        for (name, part, path) in PARTS {
+        self.add(Path::new(""), Content::Known(EntryKind::Folder), files.folder.path().metadata()?);
+        for (name, part, seen_at) in PARTS {
             // A runner without an image lacks that part.
             let Ok(top) = File::open(files.folder.part(part)) else { continue };
-            self.items.push(top.metadata()?);
+            self.add(name.as_ref(), Content::Known(EntryKind::Folder), top.metadata()?);
             let placed = (part == FolderPart::Root).then_some(&files.placed);
-            let entries = self.entries(&top, path.as_ref(), placed, kept)?;
-            let part = OutputNode::Directory { entries, properties: NodeProperties::default() };
-            self.parts.push((FileName::new(name).map_err(io::Error::other)?, part));
+            let position = Position { saved_at: name.as_ref(), seen_at: seen_at.as_ref(), placed };
+            self.entries(&top, position, kept)?;
         }
         Ok(self)
     }
 
     /// Returns the digests of the tree and of the attributes, and all blobs.
-    pub(super) fn hash(&self) -> io::Result<([Digest; 2], OutputBlobs)> {
-        let mut tree = TreeBuilder::default();
+    pub(super) fn hash(self) -> io::Result<([Digest; 2], OutputBlobs)> {
         let mut blobs = OutputBlobs::default();
-        let mut digests = Vec::new();
-        for copy in &self.copies {
-            let file = HashedFile::hash(Function::Sha256, copy)?;
-            digests.push(file.digest());
-            blobs.add(file.digest(), file);
+        let mut listed = Vec::with_capacity(self.items.len());
+        let mut all_metadata = Vec::with_capacity(self.items.len());
+        for Item { path, content, metadata } in self.items {
+            let kind = match content {
+                Content::Known(kind) => kind,
+                Content::Unhashed(copy) => {
+                    let file = HashedFile::hash(Function::Sha256, &copy)?;
+                    let digest = file.digest();
+                    blobs.add(digest, file);
+                    file_kind(digest, &metadata)
+                }
+            };
+            listed.push((path, kind));
+            all_metadata.push(metadata);
         }
-        let properties = NodeProperties::default();
-        let root = add_directory(&mut tree, Function::Sha256, &self.parts, properties, &digests);
-        for (digest, directory) in tree.directories() {
-            blobs.add(digest, Bytes::copy_from_slice(directory));
-        }
-        let encoded = attributes::encode(self.items.iter());
-        let attributes = Digest::of(Function::Sha256, &encoded);
-        blobs.add(attributes, Bytes::from(encoded));
-        Ok(([root, attributes], blobs))
+        let bundles = self.copies.finish()?.files;
+        let contents = bundles.iter().map(HashedFile::digest).collect();
+        bundles.into_iter().for_each(|bundle| blobs.add(bundle.digest(), bundle));
+        let encoded = saved_tree::encode(&listed, contents, all_metadata.iter());
+        encoded.blobs.into_iter().for_each(|(digest, bytes)| blobs.add(digest, bytes));
+        Ok(([encoded.root, encoded.attributes], blobs))
     }
 
-    fn entries(
-        &mut self,
-        at: &File,
-        path: &Path,
-        placed: Option<&PlacedFolder>,
-        kept: &KeptPaths,
-    ) -> io::Result<Entries> {
-        deeper(path.iter().count())?;
-        let mut entries = Vec::new();
+    fn add(&mut self, path: &Path, content: Content, metadata: Metadata) {
+        self.items.push(Item { path: path.to_owned(), content, metadata });
+    }
+
+    fn entries(&mut self, at: &File, folder: Position<'_>, kept: &KeptPaths) -> io::Result<()> {
+        deeper(folder.seen_at.iter().count())?;
         for name in names(at)?.collect::<io::Result<BTreeSet<_>>>()? {
-            let inner = placed.and_then(|placed| placed.folders.get(&name));
-            let is_sent = placed.is_some_and(|placed| placed.files.contains_key(&name))
-                || *name == *c".git" && inner.is_some();
-            let path = path.join(os_str(&name));
-            if !is_sent && let Some(node) = self.entry((at, &name), &path, inner, kept)? {
-                self.absent.remove(&path);
-                entries.push((FileName::new(text(&name, &path)?).map_err(io::Error::other)?, node));
+            let placed = folder.placed.and_then(|placed| placed.folders.get(&name));
+            let is_sent = folder.placed.is_some_and(|placed| placed.files.contains_key(&name))
+                || *name == *c".git" && placed.is_some();
+            if is_sent {
+                continue;
+            }
+            let saved_at = &folder.saved_at.join(os_str(&name));
+            let seen_at = &folder.seen_at.join(os_str(&name));
+            let count = self.items.len();
+            self.entry((at, &name), Position { saved_at, seen_at, placed }, kept)?;
+            if self.items.len() > count {
+                text(&name, seen_at)?;
+                self.absent.remove(seen_at);
             }
         }
-        Ok(entries)
+        Ok(())
     }
 
     /// Leaves out a special file, such as a socket.
     fn entry(
         &mut self,
         (at, name): (&File, &CStr),
-        path: &Path,
-        placed: Option<&PlacedFolder>,
+        position @ Position { saved_at, seen_at, .. }: Position<'_>,
         kept: &KeptPaths,
-    ) -> io::Result<Option<OutputNode>> {
-        let fate = kept.fate(path);
+    ) -> io::Result<()> {
+        let fate = kept.fate(seen_at);
         if fate == Fate::Removed {
-            return Ok(None);
+            return Ok(());
         }
         let source = match open_at(at, name, OFlags::RDONLY) {
             Err(Errno::LOOP) => {
@@ -132,38 +154,46 @@ impl Snapshot {
                 rustix::fs::openat(at, name, of_symlink, Mode::empty())?.into()
             }
             // Bazel makes files that are closed to their own user. The others are special files.
-            Err(Errno::ACCESS | Errno::NXIO | Errno::NODEV) => return Ok(None),
+            Err(Errno::ACCESS | Errno::NXIO | Errno::NODEV) => return Ok(()),
             source => source?,
         };
         let metadata = source.metadata()?;
         let is_plain = metadata.is_file() || metadata.is_symlink();
         if !metadata.is_dir() && (fate == Fate::AboveKept || !is_plain) {
-            return Ok(None);
+            return Ok(());
         }
         self.size.add(if metadata.is_file() { metadata.len() } else { 0 })?;
-        self.items.push(metadata.clone());
-        let properties = NodeProperties::default();
         if metadata.is_symlink() {
             let target = rustix::fs::readlinkat(at, name, Vec::new())?;
-            let target = text(&target, path)?.to_owned();
-            return Ok(Some(OutputNode::Symlink { target, properties }));
+            let target = text(&target, seen_at)?.to_owned();
+            self.add(saved_at, Content::Known(EntryKind::Symlink(target)), metadata);
+        } else if metadata.is_file() {
+            let content = self.copy(source, &metadata)?;
+            self.add(saved_at, content, metadata);
+        } else {
+            self.add(saved_at, Content::Known(EntryKind::Folder), metadata);
+            let count = self.items.len();
+            self.entries(&source, position, kept)?;
+            if fate == Fate::AboveKept && self.items.len() == count {
+                self.items.pop();
+            }
         }
-        if metadata.is_file() {
-            let index = self.copies.len();
-            let copy = self.folder.part(FolderPart::Root).join(index.to_string());
-            // This makes a reflink where the file system has them.
-            io::copy(&mut source.take(metadata.len()), &mut File::create_new(&copy)?)?;
-            let is_executable = metadata.mode() & 0o100 != 0;
-            self.copies.push(copy);
-            return Ok(Some(OutputNode::File { index, is_executable, properties }));
-        }
-        let entries = self.entries(&source, path, placed, kept)?;
-        if fate == Fate::AboveKept && entries.is_empty() {
-            self.items.pop();
-            return Ok(None);
-        }
-        Ok(Some(OutputNode::Directory { entries, properties }))
+        Ok(())
     }
+
+    fn copy(&mut self, source: File, metadata: &Metadata) -> io::Result<Content> {
+        match self.copies.read(source, metadata.len())? {
+            FileContent::Small { digest, bytes } => {
+                self.copies.add_to_bundle(digest, &bytes)?;
+                Ok(Content::Known(file_kind(digest, metadata)))
+            }
+            FileContent::Large(copy) => Ok(Content::Unhashed(copy)),
+        }
+    }
+}
+
+fn file_kind(digest: Digest, metadata: &Metadata) -> EntryKind {
+    EntryKind::File { digest, is_executable: metadata.mode() & 0o100 != 0 }
 }
 
 fn text<'a>(name: &'a CStr, path: &Path) -> io::Result<&'a str> {

@@ -89,8 +89,7 @@ pub(crate) enum DeclaredKind {
 
 /// An output, or a node inside an output directory.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "the variants are REAPI's nodes")]
-pub enum OutputNode {
+pub(crate) enum OutputNode {
     File { index: usize, is_executable: bool, properties: NodeProperties },
     Directory { entries: Vec<(FileName, OutputNode)>, properties: NodeProperties },
     Symlink { target: String, properties: NodeProperties },

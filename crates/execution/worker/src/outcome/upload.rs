@@ -278,7 +278,7 @@ fn add_symlink(
 }
 
 /// Adds a directory recursively, with these `digests` of its files. The caller bounds the depth.
-pub fn add_directory(
+fn add_directory(
     builder: &mut TreeBuilder,
     function: Function,
     entries: &[(FileName, OutputNode)],
