@@ -1,6 +1,6 @@
 //! Notifies the other nodes of each pack that this node has written to the bucket, so that their
 //! index has its blobs before the client's write is acknowledged. Pending write-backs are announced
-//! in the same way, but only to listeners (`pending.rs`). Large clusters fan out through `relay.rs`.
+//! likewise, but only to listeners (`pending.rs`). Large clusters fan out through `relay.rs`.
 //!
 //! The periodic handshake (`introduce.rs`) subscribes two nodes to each other until well after the
 //! next handshake. It also carries each node's pack count, so a failed announcement is repaired by

@@ -1,10 +1,10 @@
 //! Makes write-back visible across the cluster: finds the blobs and results that nodes with
 //! `--write_back` (writers) have acknowledged but not yet uploaded.
 //!
-//! A writer announces each entry to all `listeners` before it acknowledges it, and lists its pending
-//! entries in each introduction. So a listener has a `mirror` of every writer's keys, and a lookup
-//! needs no call. A writer whose mirror may be incomplete is asked instead: one that this node has
-//! just met, or whose announcement may have failed.
+//! A writer announces each entry to all `listeners` before it acknowledges it, and lists its
+//! pending entries in each introduction. So a listener has a `mirror` of every writer's keys, and a
+//! lookup needs no call. A writer whose mirror may be incomplete is asked instead: one that this
+//! node has just met, or whose announcement may have failed.
 //!
 //! An entry stays pending until it is in the bucket, so a reader that looks here first and in the
 //! bucket second misses no acknowledged write.
@@ -235,7 +235,7 @@ impl WriteBackNodes {
         }
     }
 
-    /// Like [`Self::stop_relying_on`], for a writer that a listener's mirror may lack entries of too.
+    /// Like [`Self::stop_relying_on`], if a listener's mirror of the writer may have a gap too.
     fn doubt(&self, id: &MemberId) {
         if let Some(known) = lock(&self.others).get_mut(id) {
             known.mirror.note_gap();

@@ -335,9 +335,9 @@ async fn only_bazel_gets_small_streams_without_asking() {
     for (tool, stderr) in [("bazel", "warning"), ("buck2", "")] {
         let tool = reapi::ToolDetails { tool_name: tool.into(), tool_version: "9.0.0".into() };
         let metadata = reapi::RequestMetadata { tool_details: Some(tool), ..Default::default() };
-        let value = tonic::metadata::MetadataValue::from_bytes(&metadata.encode_to_vec());
+        let value = MetadataValue::from_bytes(&metadata.encode_to_vec());
         let mut request = request.clone().into_request();
-        request.metadata_mut().insert_bin(bbb_reapi::REQUEST_METADATA_HEADER, value);
+        request.metadata_mut().insert_bin(REQUEST_METADATA_HEADER, value);
         let answered = response(&rig.execute(request).await.unwrap()[0]).result;
         assert_eq!(answered, Some(ActionResult { stderr_raw: stderr.into(), ..result.clone() }));
     }

@@ -114,7 +114,7 @@ async fn ask(
 }
 
 impl WriteBackNodes {
-    /// Makes this node a listener or quiet, as its role requires, and tells the members of a change.
+    /// Makes this node a listener or quiet, as its role requires, and announces a change.
     pub(crate) fn choose_listening(&self, view: &ClusterView, has_clients: bool) {
         let mut others = self.current(view);
         let must_listen =

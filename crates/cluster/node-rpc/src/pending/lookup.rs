@@ -89,8 +89,8 @@ impl WriteBackNodes {
         holders
     }
 
-    /// Asks the writers that a lookup has not asked for blobs that seem to be missing. A writer that
-    /// has one has a gap in its mirror, so lookups ask that writer until its next list.
+    /// Asks the writers that a lookup has not asked for blobs that seem to be missing. A writer
+    /// that has one has a gap in its mirror, so lookups ask that writer until its next list.
     pub(crate) async fn check_mirrors(
         &self,
         view: &ClusterView,
@@ -138,8 +138,8 @@ impl WriteBackNodes {
         let unmirrored =
             self.visit_mirrors(view, borrowed.as_deref(), |writer, mirror| match ask {
                 Ask::Holders if !mirror.has(&item) => {}
-                // Any holder of a result may have a version that replaces those of the others. So only
-                // one whose twin is a member may be skipped.
+                // Any holder of a result may have a version that replaces those of the others. So
+                // only one whose twin is a member may be skipped.
                 Ask::Holders if kind == EntryKind::Blob || has_twin(view, mirror, &item) => {
                     holders.push(Arc::clone(writer));
                 }

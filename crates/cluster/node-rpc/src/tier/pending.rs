@@ -35,8 +35,8 @@ const MAX_DIRECT_BYTES: u64 = 64 << 10;
 const UPLOAD_DELAY: std::time::Duration = std::time::Duration::from_secs(3);
 
 impl InstanceTier {
-    /// Reads a small blob from a node of this zone that has announced it as pending. The way through
-    /// the owner takes five calls for that. `None` says nothing about the blob.
+    /// Reads a small blob from a node of this zone that has announced it as pending. The way
+    /// through the owner takes five calls for that. `None` says nothing about the blob.
     pub(super) async fn get_announced(&self, digest: Digest, options: ReadOptions) -> Option<Blob> {
         let tier = &self.tier;
         if digest.size_bytes() > MAX_DIRECT_BYTES
