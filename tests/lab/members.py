@@ -15,11 +15,14 @@ from .client import Client
 from .runner import Run
 from .scheduling.external import POLICY, TOKEN
 from .slow_cluster import Setup, SlowCluster, new_cluster
+from .tasks import map_concurrently
 
 LENGTH = 60
 # Until its second introduction, a node asks the other nodes in each lookup.
 SETTLING_S = 7
 IDLE_S = 5
+BUSY_ACTIONS = 600
+CONCURRENT_ACTIONS = 64
 
 
 @dataclass(frozen=True)
@@ -37,7 +40,9 @@ async def measure_sizes(run: Run) -> None:
             idle_cores = await measure_idle(cluster)
             await chain_s(client, workers, len(workers), 100)
             took_s = await chain_s(client, [], run.scaled(LENGTH, least=3), 100)
-            run.report(str(layout), f"{took_s * 1000:.0f} ms", f"an idle member takes {idle_cores:.2%} of a core")
+            action_s = await cpu_per_action_s(cluster, client, run.scaled(BUSY_ACTIONS))
+            details = f"an action takes {action_s * 1000:.1f} ms of the members' CPU time, and an idle member {idle_cores:.2%} of a core"
+            run.report(str(layout), f"{took_s * 1000:.0f} ms", details)
 
 
 async def measure_files(run: Run) -> None:
@@ -73,6 +78,14 @@ async def measure_idle(cluster: SlowCluster) -> float:
     before_s = sum(node.cpu_s() for node in cluster.nodes)
     await asyncio.sleep(IDLE_S)
     return (sum(node.cpu_s() for node in cluster.nodes) - before_s) / IDLE_S / len(cluster.nodes)
+
+
+async def cpu_per_action_s(cluster: SlowCluster, client: Client, count: int) -> float:
+    """Of many independent actions with new inputs, without their commands."""
+    actions = [Action(f"cat a/b/c >out # {os.urandom(8).hex()}", {"a/b/c": os.urandom(99)}, ["out"]) for _ in range(count)]
+    before_s = sum(node.cpu_s() for node in cluster.nodes)
+    await map_concurrently(lambda action: client.build(action, download=False), actions, CONCURRENT_ACTIONS)
+    return (sum(node.cpu_s() for node in cluster.nodes) - before_s) / count
 
 
 async def chain_s(client: Client, workers: Sequence[str], length: int, size_bytes: int) -> float:
