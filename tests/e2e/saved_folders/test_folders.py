@@ -97,3 +97,10 @@ async def test_a_file_above_the_limit_is_refused_unread(node: Node, work: Path) 
     refused = await job.here(f"ulimit -c 0 -t 20; {job.binary} cache save key build", code=1)
     assert '"build/huge" has 8 TiB, and the cluster stores no file above ' in refused.stderr
     assert "nothing was saved" in (await cache(job, "save", "key", "build", "--best_effort")).stderr
+
+
+async def test_a_name_that_is_not_text_is_refused_by_name(node: Node, work: Path) -> None:
+    job = new_job(node, work / "job")
+    await job.here("mkdir build; : >\"build/$(printf 'a\\377')\"")
+    refused = await job.here(f"{job.binary} cache save key build", code=1)
+    assert 'build/a\\xFF" is not UTF-8' in refused.stderr

@@ -153,7 +153,7 @@ impl DirectoryWalker<'_> {
     fn list_existing(&mut self, relative: &Path) -> anyhow::Result<()> {
         let path = &self.base.join(relative);
         let cannot_read = || format!("cannot read {}", path.display());
-        let not_text = || format!("a name or link in {} is not UTF-8", path.display());
+        anyhow::ensure!(relative.to_str().is_some(), "the name {path:?} is not UTF-8");
         let metadata = path.symlink_metadata().with_context(cannot_read)?;
         let kind = metadata.file_type();
         if kind.is_symlink() || kind.is_file() || kind.is_dir() {
@@ -161,12 +161,13 @@ impl DirectoryWalker<'_> {
         }
         if kind.is_symlink() {
             let target = path.read_link().with_context(cannot_read)?;
-            let target = target.to_str().with_context(not_text)?;
+            let target =
+                target.to_str().with_context(|| format!("the target of {path:?} is not UTF-8"))?;
             self.listing.targets.insert(relative.to_owned(), target.to_owned());
         } else if kind.is_dir() {
             for entry in fs::read_dir(path).with_context(cannot_read)? {
                 let name = entry.with_context(cannot_read)?.file_name();
-                self.list(&relative.join(name.to_str().with_context(not_text)?))?;
+                self.list(&relative.join(name))?;
             }
         }
         Ok(())
