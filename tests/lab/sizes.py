@@ -15,8 +15,8 @@ from . import runner
 from .actions import Action
 from .loopback import HOST
 from .runner import Experiment, Run
-from .runners import Checkout
-from .tasks import map_concurrently, wait_until
+from .runners import Checkout, until_saved, until_spares
+from .tasks import map_concurrently
 from .waits.site import Site, new_site, releases
 
 FILE_BYTES = 400
@@ -133,17 +133,12 @@ async def history(trial: Trial) -> None:
 
 async def measure_save(trial: Trial, what: str, script: str) -> None:
     async def save() -> None:
-        async def has_spare() -> bool:
-            return b"spare" in (await trial.site.front.get("/status.json"))[1].partition(b'"runners"')[2]
-
-        await job.run("--keep=kept", "--save", "true")
-        await wait_until("a spare is prepared", has_spare, SAVE_TIMEOUT_S)
-        # This job waits until a runner has the save.
-        await job.clone(trial.site.cluster.folder / "next", job="next").run("--keep=kept", "test", "-d", "kept")
+        await until_saved(job, job.run("--keep=kept", "--save", "true"), SAVE_TIMEOUT_S)
+        await until_spares(trial.site.front, 1, SAVE_TIMEOUT_S)
 
     job = trial.checkout("save")
     await job.shell(script, "--keep=kept")
-    await trial.measure(f"a save of {what}, and the next job", save())
+    await trial.measure(f"a save of {what}, and a spare from it", save())
 
 
 async def small_save(trial: Trial) -> None:
