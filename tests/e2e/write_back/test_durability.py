@@ -40,11 +40,8 @@ async def verify_bucket(site: Site) -> None:
 
 async def test_crash_of_all(site: Site) -> None:
     nodes = await site.add(4)
-    replaced = await site.write(COUNT)
-    await site.cluster.until_uploaded()
     async with site.bucket.refusing_packs():
-        for entry in replaced:
-            await site.replace(entry, nodes[0], outputs_at=nodes[2])
+        await site.write(COUNT, nodes[0], outputs_at=nodes[2])
         for node in nodes:
             node.kill()
     # These have the results, but not the outputs.
@@ -56,6 +53,7 @@ async def test_crash_of_all(site: Site) -> None:
 
 
 @DAMAGES_FILES
+@pytest.mark.warns("pending_write_not_restored")
 async def test_power_loss_of_one_machine(site: Site) -> None:
     node, *_ = await site.add(3)
     async with site.bucket.refusing_packs():
@@ -112,6 +110,7 @@ async def test_full_cache(site: Site) -> None:
     await verify_bucket(site)
 
 
+@pytest.mark.warns("bucket_full")
 async def test_full_bucket(site: Site) -> None:
     node, *_ = await site.add(3)
     async with site.bucket.refusing_packs(is_full=True):

@@ -85,3 +85,5 @@ async def test_nor_during_a_rolling_upgrade(site: Site) -> None:
             await site.verify([node], LATEST)
             await site.until_changed(30)
     await site.verify()
+    await site.cluster.until_uploaded()
+    await site.verify()
