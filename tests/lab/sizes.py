@@ -176,7 +176,8 @@ async def tools(trial: Trial) -> None:
 def with_each_release(measure: Callable[[Trial], Awaitable[None]]) -> Experiment:
     async def experiment(run: Run) -> None:
         for release in await releases(run):
-            async with new_site(run, release) as site:
+            # A save may take a quarter of the cache.
+            async with new_site(run, release, flags=["--cache_size=8GiB"]) as site:
                 # A worker looks at its tools before its first action.
                 client = site.client()
                 await map_concurrently(client.build, [Action(f"sleep 1 # {number}") for number in range(8)], 8)

@@ -62,14 +62,14 @@ async def releases(experiment: Run) -> list[Release]:
 
 
 @asynccontextmanager
-async def new_site(experiment: Run, release: Release, has_bucket: bool = True) -> AsyncIterator[Site]:
+async def new_site(experiment: Run, release: Release, has_bucket: bool = True, flags: Sequence[str] = ()) -> AsyncIterator[Site]:
     """A node without slots and two workers, or else one node with all their slots."""
     title = release.title if has_bucket else "one node without a bucket"
     async with new_cluster(Setup(release.binary, experiment.setup.folder), re.sub(r"\W+", "-", title)) as cluster:
         folder = cluster.folder / "init"
         bucket = cluster.bucket.flags if has_bucket else []
         await run(release.binary, "init", f"--dir={folder}", f"--listen={HOST}", *bucket, env={"HOME": str(cluster.folder)})
-        cluster.flags = [f"--config={folder}/this-machine.env", "--memory=1GiB"]
+        cluster.flags = [f"--config={folder}/this-machine.env", "--memory=1GiB", *flags]
         admin = admin_variables(folder)
         nodes = [cluster.new_node(slots) for slots in ((0, 4, 4) if has_bucket else (8,))]
         for node in nodes:
