@@ -96,14 +96,7 @@ impl NodeStores {
             &groups.bucket,
         )
         .await?;
-        let folders = [
-            ACCESS_FOLDER,
-            crate::node::estimates::FOLDER,
-            crate::node::spares::FOLDER,
-            bbb_inventory::FOLDER,
-            ShortcutBans::FOLDER,
-        ];
-        bbb_bucket::remove_leftovers(disk.dir(), &folders, &groups.bucket);
+        remove_leftovers(&disk, &groups.bucket);
         let distrust = start_distrust(
             settings,
             bucket.as_ref(),
@@ -126,6 +119,18 @@ impl NodeStores {
             identities,
         })
     }
+}
+
+/// Starts to remove what interrupted writes have left in the folders of records on the disk.
+fn remove_leftovers(disk: &Disk, group: &TaskGroup) {
+    let folders = [
+        ACCESS_FOLDER,
+        crate::node::estimates::FOLDER,
+        crate::node::spares::FOLDER,
+        bbb_inventory::FOLDER,
+        ShortcutBans::FOLDER,
+    ];
+    bbb_bucket::remove_leftovers(disk.dir(), &folders, group);
 }
 
 /// Reads the records that decide which stored results are served.

@@ -8,8 +8,7 @@
 
 use std::{
     collections::BTreeSet,
-    env, fs,
-    io::{self},
+    env, fs, io,
     path::{Path, PathBuf},
     time::Duration,
 };

@@ -113,12 +113,8 @@ impl Execution {
         }
         let scope = caller.scope(&submission.key.instance);
         apply_routing_policy(self.gate.authenticator().identities(), scope, &mut submission);
-        // The checks of reuse record digests.
-        let reusable = if tracked.is_private() && self.reuse.is_some() {
-            Err(NotReused::NotWanted)
-        } else {
-            self.reusable(caller, &submission, &loaded, &options, &stores).await
-        };
+        let reusable =
+            self.reusable(caller, &submission, &loaded, &options, &stores, &tracked).await;
         let note = headers.secrets.unnamed_note(&options.secret_names, &loaded.command);
         let mut outcome =
             self.reuse_or_admit(submission, &loaded, reusable, tracked, inlining, note).await;
@@ -199,9 +195,12 @@ impl Execution {
         loaded: &LoadedAction,
         options: &ActionOptions,
         stores: &Stores,
+        tracked: &ActionRequest,
     ) -> Result<ReusableResult, NotReused> {
         let reuse = self.reuse.as_deref().ok_or(NotReused::Unknown)?;
-        if !submission.accepts_cached
+        // The checks of reuse record digests, which a private action must not leave.
+        if tracked.is_private()
+            || !submission.accepts_cached
             || !submission.mergeable
             || options.forbids_reuse
             || options.uses_docker_or_secrets()

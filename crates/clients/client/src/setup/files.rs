@@ -3,8 +3,7 @@
 //! lines that end a `.bazelrc`. Every other byte stays as it is.
 
 use std::{
-    fs::{self},
-    io::{self},
+    fs, io,
     ops::Range,
     path::{Path, PathBuf},
 };
