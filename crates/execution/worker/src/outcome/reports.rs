@@ -2,6 +2,7 @@
 //! The outputs of other actions stay as they are, because a build depends on their bytes.
 
 use std::{
+    cell::LazyCell,
     fs::{self, File, Permissions},
     io::{self, BufRead as _, BufReader},
     os::unix::fs::PermissionsExt as _,
@@ -32,12 +33,12 @@ impl PreparedAction {
         fs::create_dir_all(&copies)?;
         let in_reports = Secrets::new(&secrets, Extent::Parts);
         // Coverage data lists source files, whose paths may share a name with a secret URL.
-        let in_coverage = Secrets::new(&secrets, Extent::WholeValues);
+        let in_coverage = LazyCell::new(|| Secrets::new(&secrets, Extent::WholeValues));
         for (index, output) in outputs.iter_mut().enumerate() {
             if let OutputFile::Created(path) = output
                 && let Some(report) = open_if_text(path)?
             {
-                let search = if self.is_coverage(path) { &in_coverage } else { &in_reports };
+                let search = if self.is_coverage(path) { &*in_coverage } else { &in_reports };
                 *path = copies.join(format!("masked-{index}"));
                 search.copy(report, File::create_new(path)?)?;
             }
