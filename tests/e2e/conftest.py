@@ -65,7 +65,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_named = any(path.is_relative_to(SUITES / suite_of(item)) for path in named)
         return IS_LONG or is_named or config.option.markexpr != "" or not item.get_closest_marker("release")
 
-    finished = passes.finished([item for item in items if is_selected(item)])
+    finished = passes.finished([item for item in items if is_selected(item)], work_of)
     config.hook.pytest_deselected(items=[item for item in items if item in finished or not is_selected(item)])
     remaining = [item for item in items if is_selected(item) and item not in finished]
     # The punctual suites take longest, so they start first.

@@ -1,7 +1,7 @@
 """Lets a stopped run go on where it was. The file BBB_PASSES lists the tests that have passed."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -13,9 +13,9 @@ def record(item: pytest.Item, reports: Sequence[pytest.TestReport]) -> None:
             print(item.nodeid, file=passes)
 
 
-def finished(items: Sequence[pytest.Item]) -> set[pytest.Item]:
-    """The tests of the suites in which all have passed. The tests of a suite with the mark `together` may depend on each other."""
+def finished(items: Sequence[pytest.Item], session_of: Callable[[pytest.Item], Path]) -> set[pytest.Item]:
+    """The tests of the sessions in which all have passed, because those of one session may depend on each other."""
     path = Path(os.environ.get("BBB_PASSES") or os.devnull)
     passed = set(path.read_text().splitlines() if path.exists() else [])
-    unfinished = {item.path.parent for item in items if item.nodeid not in passed}
-    return {item for item in items if item.path.parent not in unfinished}
+    unfinished = {session_of(item) for item in items if item.nodeid not in passed}
+    return {item for item in items if session_of(item) not in unfinished}
