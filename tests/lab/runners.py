@@ -11,8 +11,9 @@ import time
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
-from .loopback import CHECKOUT
+from .loopback import CHECKOUT, exchange
 from .node import Node
 from .processes import Finished, run
 from .settings import BINARY, CLIENTS
@@ -123,12 +124,18 @@ async def until_saved(checkout: Checkout, saving: Awaitable[Finished], timeout_s
     call = await saving
     found = re.search(r"stor(?:ed|ing) the save (\S+)", call.stderr)
     assert found, call.stderr
-    url = checkout.environment["BBB_SERVER"].replace("grpc", "http")
-    headers = ["-H", f"Authorization: Bearer {token}"] if (token := checkout.environment.get("BBB_TOKEN")) else []
-    question = json.dumps({"key": found[1], "fallbacks": [], "paths": []})
+    server = urlsplit(checkout.environment["BBB_SERVER"])
+    headers = {"Content-Type": "application/json"}
+    if token := checkout.environment.get("BBB_TOKEN"):
+        headers["Authorization"] = f"Bearer {token}"
+    question = json.dumps({"key": found[1], "fallbacks": [], "paths": []}).encode()
 
+    # A program would count as the client's CPU time in benchmarks.
     async def is_stored() -> bool:
-        entry = json.loads((await run("curl", "-sf", *headers, "--json", question, f"{url}/files/restore")).stdout)
+        assert server.hostname and server.port
+        status, answer = await asyncio.to_thread(exchange, server.hostname, server.port, "POST", "/files/restore", question, headers)
+        assert status == 200, answer
+        entry = json.loads(answer)
         return bool(entry and json.loads(entry["description"])["saved_ms"] > began_ms)
 
     await wait_until("the save is stored", is_stored, timeout_s)
