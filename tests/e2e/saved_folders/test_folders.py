@@ -104,3 +104,15 @@ async def test_a_name_that_is_not_text_is_refused_by_name(node: Node, work: Path
     await job.here("mkdir build; : >\"build/$(printf 'a\\377')\"")
     refused = await job.here(f"{job.binary} cache save key build", code=1)
     assert 'build/a\\xFF" is not UTF-8' in refused.stderr
+
+
+async def test_a_restore_downloads_a_changed_file_without_its_bundle(node: Node, work: Path) -> None:
+    job = new_job(node, work / "job")
+    # These have the same bundles in each run, and the first has more than two files.
+    await job.here("mkdir build; for n in $(seq 10 49); do yes $n | head -c 8000 >build/$n; done; cp -r build expected")
+    await cache(job, "save", "key", "build")
+    await job.here("yes other | head -c 8000 >build/10")
+    restored = await cache(job, "restore", "key")
+    await job.here("diff -r build expected")
+    found = re.search(r"wrote 1 files, downloaded ([\d.]+) KiB", restored.stdout)
+    assert found and float(found[1]) < 15, restored.stdout

@@ -30,6 +30,9 @@ const BATCH_BYTES: u64 = 2 << 20;
 /// The allowance for each blob's digest and framing in a batch.
 const OVERHEAD_BYTES: u64 = 512;
 const CONCURRENT_CALLS: usize = 6;
+/// If more files of a bundle are needed, the whole bundle is read.
+const MAX_SINGLE_MEMBERS: usize = 4;
+const CONCURRENT_MEMBERS: usize = 64;
 
 impl RemoteCas {
     /// Uploads those of `blobs` that the node lacks.
@@ -77,7 +80,16 @@ impl RemoteCas {
             anyhow::ensure!(is_valid, "the bundle of the blob {file} is too large");
             files_by_blob.entry(bundle.unwrap_or(*file)).or_default().push(*file);
         }
-        progress.expect_bytes(files_by_blob.keys().map(Digest::size_bytes).sum());
+        let mostly_unneeded = files_by_blob.extract_if(|blob, files| needs_little_of(*blob, files));
+        let members = Vec::from_iter(mostly_unneeded.flat_map(|(_, files)| files));
+        progress.expect_bytes(files_by_blob.keys().chain(&members).map(Digest::size_bytes).sum());
+        let fetch_member = async |file: Digest| {
+            write_copies(&self.read_member(file, places[&file]).await?, &destinations[&file])?;
+            progress.advance(file.size_bytes());
+            anyhow::Ok(())
+        };
+        let fetches = stream::iter(members).map(fetch_member).buffer_unordered(CONCURRENT_MEMBERS);
+        fetches.try_collect::<()>().await?;
         let fetch = async |batch: Vec<Digest>| {
             if let [digest] = *batch
                 && digest.size_bytes() > MAX_BATCHED_BYTES
@@ -91,9 +103,7 @@ impl RemoteCas {
                         .map_or(Some(&*bytes), |place| place.content(*file, &bytes));
                     let content =
                         content.with_context(|| format!("the bundle {blob} lacks {file}"))?;
-                    for path in &destinations[file] {
-                        fs::write(path, content).with_context(|| cannot_write(path))?;
-                    }
+                    write_copies(content, &destinations[file])?;
                 }
                 progress.advance(blob.size_bytes());
             }
@@ -186,6 +196,17 @@ impl RemoteCas {
         batch.iter().zip(self.read_batch(batch).await?).map(verified).collect()
     }
 
+    /// Reads one file of a bundle.
+    async fn read_member(&self, file: Digest, place: Place) -> anyhow::Result<Bytes> {
+        let Place { bundle, offset } = place;
+        let lacks_it = || format!("the bundle {bundle} lacks {file}");
+        let end = offset.checked_add(file.size_bytes()).filter(|end| *end <= bundle.size_bytes());
+        let part = self.read_range(bundle, offset..end.with_context(lacks_it)?).await?;
+        let content = part.into_bytes().await?;
+        anyhow::ensure!(Digest::of(file.function(), &content) == file, lacks_it());
+        Ok(content)
+    }
+
     async fn stream_to(
         &self,
         digest: Digest,
@@ -204,6 +225,16 @@ impl RemoteCas {
         }
         Ok(())
     }
+}
+
+/// Whether `blob` is a bundle of which so little is needed that a call for each file is cheaper.
+fn needs_little_of(blob: Digest, files: &[Digest]) -> bool {
+    files.len() <= MAX_SINGLE_MEMBERS
+        && files.iter().map(Digest::size_bytes).fold(0, u64::saturating_add) < blob.size_bytes() / 2
+}
+
+fn write_copies(content: &[u8], paths: &[PathBuf]) -> anyhow::Result<()> {
+    paths.iter().try_for_each(|path| fs::write(path, content).with_context(|| cannot_write(path)))
 }
 
 /// Groups small blobs. Each large one is a group of its own.
