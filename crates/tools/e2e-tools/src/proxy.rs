@@ -9,9 +9,10 @@
 //! - `GET /faults` shows the active faults.
 //! - `GET /counts` returns `name value` lines: requests by kind, responses by status, faults and
 //!   bytes in each direction. `DELETE /counts` also resets them. Requests for recorded data count
-//!   as `insight` instead of their kind, those for the bucket's metadata and state as `meta`, and
-//!   those for pages of its index as `index`. `status_2xx_packs` and `bytes_down_packs` count the
-//!   reads that found a pack, and their length. Nodes also ask for packs that do not exist yet.
+//!   as `insight` instead of their kind, those for the bucket's metadata and state, the tokens and
+//!   the inventory as `meta`, and those for pages of its index as `index`. `status_2xx_packs` and
+//!   `bytes_down_packs` count the reads that found a pack, and their length. Nodes also ask for
+//!   packs that do not exist yet.
 //!
 //! Other requests are forwarded with their original Host header, which signatures cover. Faults are
 //! seeded, but with parallel requests a seed does not reproduce which request fails.
@@ -125,6 +126,8 @@ fn background_name(uri: &Uri) -> Option<&'static str> {
     let folders = [
         ("insight/v1/", "insight"),
         ("v1/meta/", "meta"),
+        ("access/v1/", "meta"),
+        ("tools/v1/", "meta"),
         ("v2/changed", "meta"),
         ("v2/state", "meta"),
         ("v2/index", "index"),
