@@ -152,15 +152,16 @@ async def test_a_host_without_ipv6_may_have_its_name_server_on_ipv6_loopback(clu
     assert found.stdout == "11.0.0.9\n"
 
 
+@pytest.mark.warns("no_bridge")
 async def test_a_worker_without_nftables_gives_no_network_and_says_why(cluster: Cluster, policy: Path, work: Path) -> None:
     cluster.binary = work / "without-nftables"
     cluster.binary.write_text(WITHOUT_NFTABLES)
     cluster.binary.chmod(0o755)
     node = await cluster.add_node(1, f"--policy={policy}")
     checkout = Checkout(work / "checkout", node.url)
-    checkout.environment["BBB_TOKEN"] = "bbb_dev"
-    assert "without the network: cannot open a socket for nftables" in (await checkout.shell("! grep eth0 /proc/net/dev")).stderr
-    checkout.environment["BBB_TOKEN"] = "bbb_ci"
-    await checkout.shell("grep eth0 /proc/net/dev")
+    # A bridge to all networks needs the filter too, which keeps it from link-local addresses.
+    for token in "bbb_dev", "bbb_ci":
+        checkout.environment["BBB_TOKEN"] = token
+        assert "without the network: cannot open a socket for nftables" in (await checkout.shell("! grep eth0 /proc/net/dev")).stderr
     for binary, said in [(cluster.binary, "cannot open a socket for nftables"), (BINARY, "gives a runner only public addresses")]:
         assert said in (await run(binary, "doctor", "--worker_slots=1", f"--cache_dir={work}/doctor", f"--listen={HOST}", code=None)).stdout

@@ -24,7 +24,7 @@ async def test_calls_in_progress_are_counted_linked_and_keep_the_focus(site: Sit
         calls = []
         for number in range(5):
             checkout.environment["BBB_JOB"] = f"job-{number}"
-            script = f"echo begun; until [ -e {gates}/{number} ]; do sleep 0.1; done # hunter2-hunter2"
+            script = f"echo begun; until [ -e {gates}/{number} ]; do sleep 0.1; done"
             calls.append(stack.enter_context(checkout.started("--secret=SECRET", "sh", "-c", script)))
             if number < 4:
                 await calls[-1].line()

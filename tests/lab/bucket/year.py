@@ -42,7 +42,7 @@ rights = "events"
 # What exists once in a cluster, and the folders that new objects use again.
 SINGLE = (
     r"v1/meta/(version|exec-root|fingerprint-key|clock|expiry/\d+|id/\w+)|v2/changed|access/v1/(changed|secret-\w+\.json)|scheduler/v1/estimates\.pb"
-    r"|insight/v1/compactor|(\w+/v1|v1/meta(/\w+)?|insight/v1/journal)/"
+    r"|tools/v1/inventory\.pb|insight/v1/compactor|(\w+/v1|v1/meta(/\w+)?|insight/v1/journal)/"
 )
 # What a killed node can leave, which a test cannot time.
 ABANDONED = ["insight/v1/inv-clock/0"]
