@@ -176,6 +176,7 @@ async def test_each_finding_is_posted_once_across_failovers_and_restarts(cluster
     await hook.gets(*expected, "NO LONGER REPORTED (machine_missing): The cluster has lost w")
 
 
+@pytest.mark.warns("webhook_failed")
 async def test_a_failing_bucket_is_posted_once_the_hook_works_again(cluster: Cluster, hook: Hook, folder_bucket: Folder) -> None:
     first, _ = await add_nodes(cluster, 2)
     assert "accepted" in (await status(first, "--test_webhook", code=0)).stdout

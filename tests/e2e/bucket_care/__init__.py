@@ -6,5 +6,5 @@ import pytest
 pytestmark = [
     pytest.mark.release,
     pytest.mark.tools("bazel", "minio"),
-    pytest.mark.warns("BUCKET_FAILS", "BUCKET_IS_DAMAGED", "bucket_full", "packs_evicted", "foreign_node", "node_refused"),
+    pytest.mark.warns("BUCKET_FAILS", "BUCKET_IS_DAMAGED", "bucket_full", "packs_evicted", "files_deleted", "foreign_node", "node_refused"),
 ]

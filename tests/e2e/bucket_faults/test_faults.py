@@ -82,6 +82,7 @@ async def test_an_outage_beyond_the_deadline_fails_no_build(cluster: Cluster, pr
 
 @pytest.mark.parametrize("write_back", [False])
 @pytest.mark.parametrize("status", [507, 403])
+@pytest.mark.warns("bucket_full")
 async def test_a_full_bucket_refuses_writes_and_serves_reads(
     cluster: Cluster, proxy: Proxy, ledger: Ledger, work: Path, seed: int, status: int
 ) -> None:
