@@ -104,6 +104,7 @@ async def report(nodes: Collection[Node], **expected: list[str]) -> None:
         assert (await node.get("/healthz"))[0] == 200
 
 
+@pytest.mark.warns("machine_behind", "machine_unlisted")
 async def test_every_node_names_the_machines_that_differ_from_the_newest_roster(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "policy.toml").write_text('[[rule]]\ntoken = "w"\nrights = ["work"]')
     cluster.flags += [f"--policy={tmp_path}/policy.toml", "--required_header=x-build-key=administrator"]
