@@ -11,6 +11,7 @@ from lab.settings import by_length
 
 pytestmark = [pytest.mark.release, pytest.mark.alone]
 
+KEEP = "--keep=~/.cache"
 SUM = "cat ~/.cache/* | sha256sum"
 
 
@@ -23,13 +24,14 @@ async def test_a_job_ends_before_its_save_is_stored_and_new_machines_start_from_
     nodes = await cluster.add_nodes(*[1] * count)
     origin = Checkout(work / "origin", nodes[-1].url)
     main = origin.clone(work / "main", job="main")
-    expected = (await main.shell(f"mkdir ~/.cache; head -c 60M /dev/urandom | split -b 100K - ~/.cache/; {SUM}")).stdout
+    fill = "mkdir ~/.cache; cd ~/.cache; head -c 60M /dev/urandom | split -b 100K - large; head -c 1M /dev/urandom | split -b 1K - small"
+    expected = (await main.shell(f"{fill}; {SUM}", KEEP)).stdout
     proxy.inject("latency_ms=600")
-    saved = await until_saved(main, main.run("--save", "true"), 300)
+    saved = await until_saved(main, main.run(KEEP, "--save", "true"), 300)
     # With write-back, the upload does not wait for the bucket either, and may be done already.
     assert writes_back or "in the background" in saved.stderr
     await until_spares(nodes[0], count, 300)
     await cluster.stop_all()
     nodes = await cluster.add_nodes(1, 1)
     origin.environment["BBB_SERVER"] = nodes[0].url
-    assert (await origin.clone(work / "pull-request", job="pull-request").shell(SUM)).stdout == expected
+    assert (await origin.clone(work / "pull-request", job="pull-request").shell(SUM, KEEP)).stdout == expected
