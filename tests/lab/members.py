@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -21,6 +22,9 @@ LENGTH = 60
 # Until its second introduction, a node asks the other nodes in each lookup.
 SETTLING_S = 7
 IDLE_S = 5
+QUIET_AFTER_S = 240
+COUNTED_S = 600
+MONTH_S = 30 * 24 * 3600
 BUSY_ACTIONS = 600
 CONCURRENT_ACTIONS = 64
 
@@ -56,13 +60,25 @@ async def measure_files(run: Run) -> None:
                 run.report(f"{layout}, {megabytes} MB", f"{took_s * 1000:.0f} ms", f"the members take {cpu_ms:.0f} ms of CPU time")
 
 
+async def measure_requests(run: Run) -> None:
+    """What idle members ask of the bucket, once the work of their start is over."""
+    for layout in Layout(4), Layout(run.scaled(22, least=5)):
+        async with started(Setup(run.setup.binary, run.setup.folder / "idle"), layout, "--autojoin_s3=members") as (cluster, _, _):
+            await asyncio.sleep(run.scaled(QUIET_AFTER_S))
+            began = time.time()
+            await asyncio.sleep(counted_s := run.scaled(COUNTED_S))
+            traffic = await cluster.bucket.traffic(began)
+            dollars = traffic.dollars() * MONTH_S / counted_s
+            run.report(str(layout), f"{len(traffic) * 60 / counted_s:.0f} requests a minute", f"${dollars:.2f} a month; {traffic}")
+
+
 @asynccontextmanager
-async def started(setup: Setup, layout: Layout) -> AsyncIterator[tuple[SlowCluster, Client, list[str]]]:
+async def started(setup: Setup, layout: Layout, *flags: str) -> AsyncIterator[tuple[SlowCluster, Client, list[str]]]:
     """Yields the workers' names too. The leader and the client's node have no slots, and beside external workers no member has."""
     setup.folder.mkdir(parents=True, exist_ok=True)
     (policy := setup.folder / "policy.toml").write_text(POLICY)
     name = f"{layout.members}-{layout.external_workers}"
-    async with new_cluster(setup, name, "--write_back", f"--policy={policy}", "--recheck_every=0") as cluster:
+    async with new_cluster(setup, name, "--write_back", f"--policy={policy}", "--recheck_every=0", *flags) as cluster:
         members = await cluster.add_nodes(0, 0, *[0 if layout.external_workers else 2] * (layout.members - 2))
         workers = [member.name for member in members if member.slots]
         for _, member in zip(range(layout.external_workers), cycle(members)):
@@ -102,4 +118,4 @@ async def chain_s(client: Client, workers: Sequence[str], length: int, size_byte
 
 
 if __name__ == "__main__":
-    runner.main("scripts/bench members", {"sizes": measure_sizes, "files": measure_files})
+    runner.main("scripts/bench members", {"sizes": measure_sizes, "files": measure_files, "idle": measure_requests})

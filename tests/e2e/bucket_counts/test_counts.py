@@ -3,6 +3,7 @@
 # mypy: allow-untyped-decorators
 
 import random
+import signal
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,13 +14,17 @@ from lab.actions import Action, Tree
 from lab.bucket.chain import build_chain
 from lab.bucket.cold_worker import small_files
 from lab.node import Node
+from lab.processes import run
 from lab.settings import BINARY
 from lab.slow_cluster import Setup, SlowCluster, new_cluster
+from lab.tasks import wait_until
 from lab.traffic import Traffic
 
 CHAIN_LENGTH = 5
 # BATCH_INTERVAL of the crate bbb-bucket-packs.
 SPOT_CHECK_INTERVAL_S = 30
+# Poll::MAX_AGE of the crate bbb-bucket-errors.
+POLL_MAX_AGE_S = 4
 
 
 @pytest.fixture
@@ -107,3 +112,30 @@ async def test_a_small_change_of_a_large_blob_on_another_node_adds_little(cluste
     assert await added_bytes(one, original) >= len(original)
     # An insertion, which also shifts all bytes after it.
     assert await added_bytes(two, original[:5_000_000] + b"a small change" + original[5_000_000:]) < 5_000_000
+
+
+async def test_the_leader_polls_the_tokens_for_all_and_a_revocation_arrives_without_it(cluster: SlowCluster, work: Path) -> None:
+    leader, follower = await cluster.add_nodes(0, 0)
+    # It tells no other node of its changes, so they must find them in the bucket.
+    outsider = await cluster.add_lone_node(0)
+
+    async def polls(node: Node, since: float) -> int:
+        return sum(request.key.endswith("access/v1/changed") for request in (await cluster.bucket.traffic(since)).of_node(node.name))
+
+    async def is_refused() -> bool:
+        return (await follower.get("/cluster"))[0] == 401
+
+    async def follower_has_stopped_polling() -> bool:
+        return await polls(leader, began) >= 3 and await polls(follower, time.time() - 2 * POLL_MAX_AGE_S) == 0
+
+    began = time.time()
+    await wait_until("only the leader polls", follower_has_stopped_polling, 120)
+    for name, is_leader_frozen in ("dev/first", False), ("dev/second", True):
+        created = await run(BINARY, "token", "create", name, f"--server={outsider.url}", env={"HOME": str(work)})
+        follower.headers["Authorization"] = f"Bearer {created.stdout.strip()}"
+        assert not await is_refused()
+        if is_leader_frozen:
+            leader.signal(signal.SIGSTOP)
+        await run(BINARY, "token", "revoke", name, f"--server={outsider.url}", env={"HOME": str(work)})
+        await wait_until("the follower refuses the token", is_refused, 60)
+    leader.kill()

@@ -40,8 +40,8 @@ use crate::{
     signed_token::SigningKey,
 };
 
-/// How often the stamp is read.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the stamp is polled. The answer may be 4 seconds old, so a change takes up to 5.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two reads of it, however many unknown tokens arrive.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The objects are listed this often in any case: a node may have died before it wrote the stamp.
@@ -139,14 +139,21 @@ impl AccessStore {
 
     /// Polls the store for changes. Never returns.
     pub(crate) async fn run(&self) {
+        let mut was_ok = true;
         loop {
             sleep(MIN_CHECK_INTERVAL).await;
-            let _ =
-                timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, self.poll_requested.notified()).await;
-            let started = Instant::now();
-            let outcome = self.list_if_changed().await;
-            let (_, before) = self.last_poll.send_replace((started, outcome.clone()));
-            if let (Ok(()), Err(error)) = (before, outcome) {
+            let requested = self.poll_requested.notified();
+            let outcome = if timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, requested).await.is_ok() {
+                let started = Instant::now();
+                let outcome = self.list_if_changed().await;
+                self.last_poll.send_replace((started, outcome.clone()));
+                outcome
+            } else {
+                self.poll().await
+            };
+            if std::mem::replace(&mut was_ok, outcome.is_ok())
+                && let Err(error) = outcome
+            {
                 tracing::warn!(
                     id = "tokens_unreadable", %error,
                     "Failed to read the stored tokens; keeping the known ones, so new tokens fail and revoked ones still work. Check access to the bucket"
@@ -198,7 +205,15 @@ impl AccessStore {
 
     /// Reads the stamp, and lists the objects if that is due.
     pub(crate) async fn list_if_changed(&self) -> Result<(), Error> {
-        let stamp = self.store.get(CHANGE_STAMP).await.map_err(unavailable)?;
+        self.list_if_due(self.store.get(CHANGE_STAMP).await.map_err(unavailable)?).await
+    }
+
+    /// As [`Self::list_if_changed`], with a read of the stamp that all nodes share.
+    async fn poll(&self) -> Result<(), Error> {
+        self.list_if_due(self.store.poll(CHANGE_STAMP).await.map_err(unavailable)?).await
+    }
+
+    async fn list_if_due(&self, stamp: Option<Vec<u8>>) -> Result<(), Error> {
         let is_due = lock(&self.last_listing)
             .as_ref()
             .is_none_or(|(at, known)| *known != stamp || at.elapsed() > LIST_INTERVAL);

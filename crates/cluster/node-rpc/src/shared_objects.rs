@@ -1,5 +1,6 @@
 //! Both sides of the gRPC service `bbb.peer.v1.SharedObjects`, through which a node that has lost
-//! the bucket still reads revocations, cutoffs and the like (ADR 137).
+//! the bucket still reads revocations, cutoffs and the like (ADR 137), and the leader polls for
+//! all nodes (ADR 160).
 
 mod results;
 
@@ -15,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     Connections, Introductions,
+    call::WaitsFor,
     proto::{
         SharedObject, SharedObjectNames, SharedObjectsRequest, StoredResultRequest,
         shared_objects_server::{SharedObjects, SharedObjectsServer},
@@ -94,6 +96,16 @@ impl BucketPeers for ReadingPeers {
         answer.map(|SharedObject { content }| content)
     }
 
+    async fn poll_leader(&self, name: &str) -> Option<Option<Bytes>> {
+        let view = Arc::clone(&self.view.borrow());
+        let leader = Some(&view.leader().id).filter(|leader| *leader != view.me())?;
+        let request = SharedObjectsRequest { name: name.to_owned(), bucket_mark: None };
+        let path = "/bbb.peer.v1.SharedObjects/Poll";
+        let answer =
+            self.connections.call(leader, WaitsFor::Node, path, request, CALL_TIMEOUT).await;
+        answer.ok().map(|SharedObject { content }| content)
+    }
+
     async fn list(&self, folder: &str) -> Option<Vec<String>> {
         let request = |bucket_mark| SharedObjectsRequest { name: folder.to_owned(), bucket_mark };
         let answer = self.first_answer("/bbb.peer.v1.SharedObjects/List", request).await;
@@ -133,6 +145,17 @@ impl SharedObjects for SharedObjectsService {
         let SharedObjectsRequest { name, bucket_mark } = request.into_inner();
         self.check(name.rsplit_once('/').unwrap_or_default().0, bucket_mark).await?;
         let content = self.bucket.read_for_peer(&name).await.map_err(unavailable)?;
+        Ok(Response::new(SharedObject { content }))
+    }
+
+    async fn poll(
+        &self,
+        request: Request<SharedObjectsRequest>,
+    ) -> Result<Response<SharedObject>, Status> {
+        let SharedObjectsRequest { name, bucket_mark } = request.into_inner();
+        self.check(name.rsplit_once('/').unwrap_or_default().0, bucket_mark).await?;
+        let polled = self.bucket.poll_for_peer(&name).await;
+        let content = polled.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(SharedObject { content }))
     }
 

@@ -4,8 +4,11 @@
 //! A peer answers from the bucket, never from its memory. So its answer is as current as this
 //! node's own read would be, and readers need not know who has answered. Writes never go through a
 //! peer.
+//!
+//! The exception is a [`Poll`]. The leader answers those of all nodes from one read (ADR 160).
 
 use std::{
+    collections::HashMap,
     fmt,
     pin::pin,
     sync::{Arc, OnceLock},
@@ -13,6 +16,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use bbb_bucket_errors::Poll;
 use bytes::Bytes;
 use futures::{
     StreamExt as _, TryFutureExt as _, TryStreamExt as _,
@@ -23,7 +27,10 @@ use object_store::{
     CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
     ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, path::Path,
 };
-use tokio::time::timeout;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
 
 /// How long the bucket may stay silent before peers are asked too.
 const HEAD_START: Duration = Duration::from_millis(500);
@@ -35,18 +42,30 @@ pub trait BucketPeers: Send + Sync {
     /// The content of an object, if it exists.
     async fn get(&self, name: &str) -> Option<Option<Bytes>>;
 
+    /// As [`Self::get`], from the leader's [`PeerFallback::recent`]. `None` on the leader.
+    async fn poll_leader(&self, name: &str) -> Option<Option<Bytes>>;
+
     /// The names of the objects in a folder, relative to that folder.
     async fn list(&self, folder: &str) -> Option<Vec<String>>;
 }
 
 /// A node's [`BucketPeers`], once it has any. Clones share them.
 #[derive(Clone, Default)]
-pub struct PeerFallback(Arc<OnceLock<Box<dyn BucketPeers>>>);
+pub struct PeerFallback {
+    peers: Arc<OnceLock<Box<dyn BucketPeers>>>,
+    /// The last read of each polled object. It stays locked during a read, which the others share.
+    polled: Arc<Mutex<HashMap<String, PolledObject>>>,
+}
+
+struct PolledObject {
+    requested_at: Instant,
+    content: Option<Bytes>,
+}
 
 impl PeerFallback {
     /// Only the first call has an effect.
     pub fn set(&self, peers: Box<dyn BucketPeers>) {
-        let _already_set = self.0.set(peers);
+        let _already_set = self.peers.set(peers);
     }
 
     /// The outcome of `own`, which reads the object `name`, or else a peer's answer.
@@ -55,7 +74,37 @@ impl PeerFallback {
         name: &str,
         own: impl Future<Output = Result<Option<Bytes>, E>>,
     ) -> Result<Option<Bytes>, E> {
-        hedged(own, async { self.0.get()?.get(name).await }).await
+        hedged(own, async { self.peers.get()?.get(name).await }).await
+    }
+
+    /// The content of `name` from at most [`Poll::MAX_AGE`] ago, or else the outcome of `read`.
+    pub async fn recent<E>(
+        &self,
+        name: &str,
+        read: impl Future<Output = Result<Option<Bytes>, E>>,
+    ) -> Result<Option<Bytes>, E> {
+        let mut polled = self.polled.lock().await;
+        polled.retain(|_, object| object.requested_at.elapsed() < Poll::MAX_AGE);
+        if let Some(object) = polled.get(name) {
+            return Ok(object.content.clone());
+        }
+        let requested_at = Instant::now();
+        let content = read.await?;
+        polled.insert(name.to_owned(), PolledObject { requested_at, content: content.clone() });
+        Ok(content)
+    }
+
+    /// The leader's answer if it comes at once, or else this node's recent one.
+    async fn poll<E>(
+        &self,
+        name: &str,
+        own: impl Future<Output = Result<Option<Bytes>, E>>,
+    ) -> Result<Option<Bytes>, E> {
+        let from_leader = async { self.peers.get()?.poll_leader(name).await };
+        match timeout(HEAD_START, from_leader).await {
+            Ok(Some(content)) => Ok(content),
+            Ok(None) | Err(_) => self.recent(name, self.get(name, own)).await,
+        }
     }
 
     /// Adds the fallback to `own`, which is the bucket's folder `root`.
@@ -96,13 +145,20 @@ impl ObjectStore for SharedFolder {
         if options.head || options.range.is_some() {
             return self.own.get_opts(key, options).await;
         }
+        let is_poll = options.extensions.get::<Poll>().is_some();
         let own = async {
             match self.own.get_opts(key, options).and_then(GetResult::bytes).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(None),
                 read => read.map(Some),
             }
         };
-        let Some(bytes) = self.peers.get(&format!("{}/{key}", self.root), own).await? else {
+        let name = format!("{}/{key}", self.root);
+        let content = if is_poll {
+            self.peers.poll(&name, own).await
+        } else {
+            self.peers.get(&name, own).await
+        };
+        let Some(bytes) = content? else {
             let source = "there is no such object".into();
             return Err(object_store::Error::NotFound { path: key.to_string(), source });
         };
@@ -124,7 +180,7 @@ impl ObjectStore for SharedFolder {
         let listing = async move {
             let own = own.list(None).map_ok(|meta| meta.location).try_collect::<Vec<_>>();
             let peers = async {
-                let names = peers.0.get()?.list(root).await?;
+                let names = peers.peers.get()?.list(root).await?;
                 names.iter().map(|name| Path::parse(name).ok()).collect()
             };
             Ok(stream::iter(hedged(own, peers).await?).map(named).map(Ok))
@@ -185,13 +241,46 @@ impl fmt::Debug for PeerFallback {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
 
     async fn after<T>(milliseconds: u64, answer: T) -> T {
         sleep(Duration::from_millis(milliseconds)).await;
         answer
+    }
+
+    /// A leader whose object always has the same content, and that answers after a delay.
+    struct Leader {
+        delay_ms: u64,
+    }
+
+    #[async_trait]
+    impl BucketPeers for Leader {
+        async fn get(&self, _: &str) -> Option<Option<Bytes>> {
+            None
+        }
+
+        async fn poll_leader(&self, _: &str) -> Option<Option<Bytes>> {
+            after(self.delay_ms, Some(Some("leader".into()))).await
+        }
+
+        async fn list(&self, _: &str) -> Option<Vec<String>> {
+            None
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_poll_reads_the_bucket_only_if_the_leader_is_silent_and_the_last_read_is_old() {
+        for (delay_ms, expected) in [(1, ["leader"; 3]), (60_000, ["first", "first", "third"])] {
+            let fallback = PeerFallback::default();
+            fallback.set(Box::new(Leader { delay_ms }));
+            for (content, expected) in ["first", "second", "third"].into_iter().zip(expected) {
+                let own = async { Ok::<_, ()>(Some(content.into())) };
+                assert_eq!(fallback.poll("stamp", own).await, Ok(Some(expected.into())));
+                sleep(Poll::MAX_AGE / 2).await;
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,6 +15,16 @@ use bbb_sync::Backoff;
 const RETRIES: u32 = 4;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(400));
 
+/// Marks, in a GET's `extensions`, a read that every node repeats all the time. The nodes may share
+/// one answer, which is then up to [`Self::MAX_AGE`] old.
+#[derive(Clone, Copy, Debug)]
+pub struct Poll;
+
+impl Poll {
+    /// Counted from the start of the bucket's read.
+    pub const MAX_AGE: Duration = Duration::from_secs(4);
+}
+
 /// Repeats a request after a fault of the network or the server, but not after a refusal.
 ///
 /// # Errors

@@ -8,8 +8,10 @@ use bbb_bucket_client::peer_reads::BucketPeers;
 use bbb_store::Result;
 use bbb_sync::lock;
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use object_store::{ObjectMeta, ObjectStore, path::Path, prefix::PrefixStore};
+use futures::{TryFutureExt as _, TryStreamExt as _};
+use object_store::{
+    GetResult, ObjectMeta, ObjectStore, ObjectStoreExt as _, path::Path, prefix::PrefixStore,
+};
 
 use super::{Bucket, bucket::unavailable};
 
@@ -66,6 +68,21 @@ impl Bucket {
     pub async fn read_for_peer(&self, name: &str) -> Result<Option<Bytes>> {
         let read = self.store.get_confirmed(&self.key(name), MAX_OBJECT_BYTES, None).await;
         read.map_err(|failure| unavailable("reading for a peer", failure))
+    }
+
+    /// Answers [`BucketPeers::poll_leader`]. As for [`Self::objects`], requests are not
+    /// counted.
+    ///
+    /// # Errors
+    /// The store's.
+    pub async fn poll_for_peer(&self, name: &str) -> object_store::Result<Option<Bytes>> {
+        let read = async {
+            match self.objects().get(&self.key(name)).and_then(GetResult::bytes).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(None),
+                read => read.map(Some),
+            }
+        };
+        self.peers.recent(name, read).await
     }
 
     /// Answers [`BucketPeers::list`] from the bucket alone.

@@ -7,10 +7,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use bbb_bucket_errors::retried;
+use bbb_bucket_errors::{Poll, retried};
 use bbb_sync::ReadsDiffer;
 use futures::TryStreamExt as _;
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt as _};
 use tokio::time::{error::Elapsed, timeout};
 
 /// The time for a request with its retries.
@@ -40,8 +40,14 @@ pub struct ObjectFolder(pub Arc<dyn ObjectStore>);
 impl ObjectFolder {
     /// Returns `None` if the object does not exist.
     pub async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
-        let get = || async { Ok(self.0.get(&name.into()).await?.bytes().await?.into()) };
-        unless_missing(send(get).await)
+        self.get_with(name, GetOptions::default()).await
+    }
+
+    /// As [`Self::get`], but the answer may be [`Poll::MAX_AGE`] old.
+    pub async fn poll(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        let mut options = GetOptions::default();
+        options.extensions.insert(Poll);
+        self.get_with(name, options).await
     }
 
     /// Writes an object, replacing any existing one.
@@ -60,6 +66,13 @@ impl ObjectFolder {
     pub async fn names(&self) -> Result<BTreeSet<String>, Error> {
         let list = || self.0.list(None).map_ok(|meta| meta.location.to_string()).try_collect();
         Ok(unless_missing(send(list).await)?.unwrap_or_default())
+    }
+
+    async fn get_with(&self, name: &str, options: GetOptions) -> Result<Option<Vec<u8>>, Error> {
+        let key = name.into();
+        let get =
+            || async { Ok(self.0.get_opts(&key, options.clone()).await?.bytes().await?.into()) };
+        unless_missing(send(get).await)
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
