@@ -64,6 +64,18 @@ async def test_keeps_what_the_command_made_and_undoes_its_edits(checkout: Checko
     assert COLD_START in (await checkout.shell("test ! -e target -a ! -e ~/cached", "--fresh")).stderr
 
 
+async def test_an_applied_file_is_not_written_again_unless_it_differs(checkout: Checkout) -> None:
+    names = ("applied", "edited-again", "linked", "private")
+    checkout.write(dict.fromkeys(names, "1"))
+    await checkout.shell(f"printf 2 | tee {' '.join(names)}; ln linked ~/link; chmod 600 private; touch ~/before", "--apply")
+    checkout.write({"edited-again": "3"})
+    later = await checkout.shell(f"cat {' '.join(names)}; echo; stat -c '%a %h' {' '.join(names)}; test applied -nt ~/before")
+    assert later.stdout == "2322\n" + "644 1\n" * len(names)
+    # While a process has the file open, no new file can get its inode.
+    await checkout.shell("exec 3>>applied; printf 4 >&3; setsid sleep 1000 >/dev/null 2>&1 & echo $! >~/pid", "--apply")
+    await checkout.shell("test applied -ef /proc/$(cat ~/pid)/fd/3")
+
+
 async def test_two_versions_of_a_file_never_have_the_same_second(checkout: Checkout) -> None:
     """Python takes two such versions of equal length for the same."""
     seconds = set()

@@ -5,7 +5,8 @@ use std::{
     collections::HashMap,
     ffi::{CStr, CString},
     fs::File,
-    io,
+    io::{self, Read as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -21,6 +22,9 @@ use bbb_worker::untrusted::{
 use rustix::fs::OFlags;
 
 use super::{ReadBlob, os_str};
+
+/// Up to this size, it costs less to hash a file than to replace it.
+const MAX_COMPARED_BYTES: u64 = 64 << 10;
 
 /// The entries that the worker has put into a folder, as opposed to those of the commands.
 #[derive(Default)]
@@ -147,11 +151,16 @@ impl FileSync<'_> {
         for (name, version, target, declared) in files.chain(symlinks) {
             let name = CString::new(name.as_str())?;
             earlier.folders.remove(&name);
-            let same = earlier.files.remove(&name).flatten().filter(|file| file.version == version);
+            let before = earlier.files.remove(&name).flatten();
+            let is_edit = before.as_ref().is_some_and(|file| file.version != version);
+            let same = before.filter(|_| !is_edit);
             let file = match same.and_then(|same| self.reuse(at, path, &name, same)) {
                 Some(same) => PlacedFile { declared, ..same },
                 None => {
-                    let stamp = self.write(at, &name, version, target)?;
+                    // After `--apply`, the caller's edit is what a command has written here.
+                    let adopted = is_edit.then(|| self.adopt(at, &name, version)).flatten();
+                    let stamp =
+                        adopted.map_or_else(|| self.write(at, &name, version, target), Ok)?;
                     PlacedFile { version, declared, is_new: true, stamp }
                 }
             };
@@ -186,6 +195,25 @@ impl FileSync<'_> {
             file.is_new = true;
         }
         Some(file)
+    }
+
+    /// Gives the file the current time, if it is already what [`Self::write`] would make.
+    fn adopt(&self, at: &File, name: &CStr, new: Version) -> Option<FileStamp> {
+        let Version::File { digest, mode } = new else { return None };
+        let size_bytes = Some(digest.size_bytes()).filter(|size| *size <= MAX_COMPARED_BYTES)?;
+        let file = open_at(at, name, OFlags::RDONLY).ok()?;
+        let found = file.metadata().ok()?;
+        // The new time would also be that of another hard link.
+        let is_alike = found.is_file() && found.nlink() == 1 && found.mode() & 0o7777 == mode;
+        if !is_alike || found.len() != size_bytes {
+            return None;
+        }
+        // The stamp comes before the read, so that it shows any later write.
+        file.set_modified(self.now).ok()?;
+        let stamp = FileStamp::of(&rustix::fs::fstat(&file).ok()?);
+        let mut content = Vec::with_capacity(size_bytes as usize);
+        file.take(size_bytes).read_to_end(&mut content).ok()?;
+        (Digest::of(digest.function(), &content) == digest).then_some(stamp)
     }
 
     fn write(&self, at: &File, name: &CStr, new: Version, target: &str) -> io::Result<FileStamp> {
