@@ -71,9 +71,9 @@ async def test_an_applied_file_is_not_written_again_unless_it_differs(checkout: 
     checkout.write({"edited-again": "3"})
     later = await checkout.shell(f"cat {' '.join(names)}; echo; stat -c '%a %h' {' '.join(names)}; test applied -nt ~/before")
     assert later.stdout == "2322\n" + "644 1\n" * len(names)
-    # While a process has the file open, no new file can get its inode.
-    await checkout.shell("exec 3>>applied; printf 4 >&3; setsid sleep 1000 >/dev/null 2>&1 & echo $! >~/pid", "--apply")
-    await checkout.shell("test applied -ef /proc/$(cat ~/pid)/fd/3")
+    inode_and_birth = "stat -c '%i %w' applied"
+    applied = await checkout.shell(f"printf 4 >>applied; {inode_and_birth}", "--apply")
+    assert (await checkout.shell(inode_and_birth)).stdout == applied.stdout
 
 
 async def test_two_versions_of_a_file_never_have_the_same_second(checkout: Checkout) -> None:

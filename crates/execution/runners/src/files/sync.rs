@@ -151,14 +151,14 @@ impl FileSync<'_> {
         for (name, version, target, declared) in files.chain(symlinks) {
             let name = CString::new(name.as_str())?;
             earlier.folders.remove(&name);
-            let before = earlier.files.remove(&name).flatten();
-            let is_edit = before.as_ref().is_some_and(|file| file.version != version);
-            let same = before.filter(|_| !is_edit);
+            let before = earlier.files.remove(&name);
+            let is_applied = matches!(before, Some(None));
+            let same = before.flatten().filter(|file| file.version == version);
             let file = match same.and_then(|same| self.reuse(at, path, &name, same)) {
                 Some(same) => PlacedFile { declared, ..same },
                 None => {
                     // After `--apply`, the caller's edit is what a command has written here.
-                    let adopted = is_edit.then(|| self.adopt(at, &name, version)).flatten();
+                    let adopted = is_applied.then(|| self.adopt(at, &name, version)).flatten();
                     let stamp =
                         adopted.map_or_else(|| self.write(at, &name, version, target), Ok)?;
                     PlacedFile { version, declared, is_new: true, stamp }
