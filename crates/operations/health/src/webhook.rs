@@ -6,12 +6,9 @@
 //! failover nor a restart repeats a message, and none needs the bucket.
 
 mod outbox;
+mod stored_json;
 
-use std::{
-    cmp::Reverse,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{cmp::Reverse, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use axum::{
@@ -24,17 +21,28 @@ use axum::{
     routing::put,
 };
 use bbb_flags::{Settings, WebhookUrl, test_timers::ALERTS};
+use bbb_html::format::clip;
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{ClusterView, Member};
-use bbb_sync::{spawn_blocking, unix_ms, wall_clock, with_causes};
+use bbb_sync::{unix_ms, wall_clock, with_causes};
 use reqwest::{Client, redirect::Policy};
 use tokio::time::{Instant, sleep};
 
-use self::outbox::{Outbox, Posts};
+use self::{
+    outbox::{Outbox, Posts, Waiting},
+    stored_json::StoredJson,
+};
 use super::NodeHealth;
 
 /// What has been posted, as JSON in `--cache_dir`.
-const FILE: &str = "webhook_posts";
+const POSTS_FILE: &str = "webhook_posts";
+/// What waits to be posted, in the same way.
+const WAITING_FILE: &str = "webhook_waiting";
+/// The longest message that Discord takes.
+const MAX_CHARS: usize = 2000;
+/// These answers are about one message, and not about the webhook.
+const REFUSALS: [StatusCode; 3] =
+    [StatusCode::BAD_REQUEST, StatusCode::PAYLOAD_TOO_LARGE, StatusCode::UNPROCESSABLE_ENTITY];
 /// Also the least time between two messages. Slack takes one a second.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const POST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,6 +57,14 @@ pub(super) struct Webhook {
     client: Client,
     /// The name of the cluster, or outside of one that of the node.
     sender: String,
+}
+
+/// Why a message was not posted.
+struct PostError {
+    /// Has neither the URL nor the response's body, which may quote the URL.
+    cause: String,
+    /// Whether the same message would fail again.
+    is_refusal: bool,
 }
 
 impl Webhook {
@@ -70,15 +86,14 @@ impl Webhook {
 
     /// Posts the findings until `tasks` stops.
     pub(super) fn start(&self, cache_dir: &Path, health: &NodeHealth, tasks: &TaskGroup) {
-        let file = cache_dir.join(FILE);
-        let stored =
-            std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let outbox = Outbox::new(stored.unwrap_or_default(), Instant::now());
-        tasks.spawn_until_stop("webhook", self.clone().run(outbox, health.clone()));
-        tasks.spawn_until_stop("webhook posts", store(file, health.clone()));
+        let posts = StoredJson::open(cache_dir.join(POSTS_FILE), tasks);
+        let waiting = StoredJson::open(cache_dir.join(WAITING_FILE), tasks);
+        tasks.spawn_until_stop("webhook", self.clone().run(posts, waiting, health.clone()));
     }
 
-    async fn run(self, mut outbox: Outbox, health: NodeHealth) {
+    async fn run(self, posts: StoredJson<Posts>, waiting: StoredJson<Waiting>, health: NodeHealth) {
+        let started_ms = unix_ms(wall_clock());
+        let mut outbox = Outbox::new(posts.get(), waiting.get(), Instant::now(), started_ms);
         let mut not_before = Instant::now() + HANDOVER;
         let mut is_failing = false;
         loop {
@@ -98,31 +113,37 @@ impl Webhook {
             if let Some(message) = outbox.due(now).filter(|_| now >= not_before) {
                 let outcome = self.post(&message.text).await;
                 let was_failing = std::mem::replace(&mut is_failing, outcome.is_err());
-                match outcome {
-                    Ok(()) => outbox.record(message, unix_ms(wall_clock())),
-                    Err(error) if !was_failing => tracing::warn!(
+                let now_ms = unix_ms(wall_clock());
+                if !was_failing && let Err(error) = &outcome {
+                    tracing::warn!(
                         id = "webhook_failed",
-                        error,
+                        error = error.cause,
                         "Failed to post a finding to --webhook; will retry. Check it with status --test_webhook"
-                    ),
-                    Err(_) => {}
+                    );
                 }
-                if is_failing {
-                    not_before = Instant::now() + ALERTS.shorten(RETRY_AFTER);
+                match outcome {
+                    Ok(()) => outbox.record(message, now_ms),
+                    Err(error) if error.is_refusal => outbox.set_aside(message, now, now_ms),
+                    Err(_) => not_before = Instant::now() + ALERTS.shorten(RETRY_AFTER),
                 }
             }
+            posts.set(outbox.posts().clone());
+            waiting.set(outbox.waiting(started_ms));
             health.advertise(|alerts| alerts.posts = Some(outbox.posts().clone()));
             sleep(CHECK_EVERY).await;
         }
     }
 
-    /// The error has neither the URL nor the response's body, which may quote the URL.
-    async fn post(&self, text: &str) -> Result<(), String> {
+    async fn post(&self, text: &str) -> Result<(), PostError> {
         let body = slack_json(&format!("[{}] {text}", self.sender));
         let request = self.client.post(self.url.0.clone()).header(CONTENT_TYPE, "application/json");
         let response = request.body(body).send().await;
-        let status = response.map_err(|error| with_causes(&error.without_url()))?.status();
-        if status.is_success() { Ok(()) } else { Err(format!("it has answered {status}")) }
+        let (cause, is_refusal) = match response.map(|response| response.status()) {
+            Ok(status) if status.is_success() => return Ok(()),
+            Ok(status) => (format!("it has answered {status}"), REFUSALS.contains(&status)),
+            Err(error) => (with_causes(&error.without_url()), false),
+        };
+        Err(PostError { cause, is_refusal })
     }
 }
 
@@ -143,7 +164,9 @@ async fn send_test(
     };
     match webhook.post("TEST: The cluster's findings will appear here.").await {
         Ok(()) => (StatusCode::OK, "The webhook has accepted a test message.\n".to_owned()),
-        Err(error) => (StatusCode::FAILED_DEPENDENCY, format!("the webhook has failed: {error}")),
+        Err(PostError { cause, .. }) => {
+            (StatusCode::FAILED_DEPENDENCY, format!("the webhook has failed: {cause}"))
+        }
     }
 }
 
@@ -158,35 +181,11 @@ fn is_poster(view: &ClusterView) -> bool {
     candidates.min_by_key(rank).is_some_and(|poster| poster.id == *view.me())
 }
 
-/// Writes each change of the posts to `file`. This is a task of its own, because a disk that hangs
-/// must not delay the message about that disk.
-async fn store(file: PathBuf, health: NodeHealth) {
-    let mut alerts = health.alerts.subscribe();
-    let mut stored = Posts::new();
-    loop {
-        let posts = alerts.borrow_and_update().posts.clone().unwrap_or_default();
-        if posts != stored {
-            let file = file.clone();
-            let content = serde_json::to_vec(&posts).unwrap_or_default();
-            match spawn_blocking(move || bbb_disk::write_durably(&file, &content)).await {
-                Ok(Err(error)) => tracing::info!(
-                    %error,
-                    "Failed to record the webhook's messages; a restart of all nodes may repeat some"
-                ),
-                _ => stored = posts,
-            }
-        }
-        if alerts.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
 /// Slack reads `&`, `<` and `>` as markup, with which a name could notify everybody or hide a link.
 /// Other services refuse keys that they do not know, so there is only `text`.
 fn slack_json(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    serde_json::json!({ "text": text }).to_string()
+    serde_json::json!({ "text": clip(&text, MAX_CHARS - 1) }).to_string()
 }
 
 #[cfg(test)]

@@ -28,10 +28,17 @@ const RECURS_WITHIN: Duration = Duration::from_hours(24);
 const RECURRING_ENDS_AFTER: Duration = Duration::from_hours(1);
 /// Beyond this many, the oldest posts of ended findings are forgotten.
 const MAX_POSTS: usize = 160;
-const MAX_LINE_CHARS: usize = 1000;
+/// The long lines of a message, which must fit [`super::MAX_CHARS`].
+const MAX_LINES: usize = 3;
+const MAX_LINE_CHARS: usize = 600;
+/// The precision of a stored sighting's end, which bounds how often it is written.
+const STORED_STEP: Duration = Duration::from_secs(10);
 
 /// The last message about each finding, by its key.
 pub(super) type Posts = BTreeMap<String, WebhookPost>;
+
+/// When each finding that is not posted yet was first and last observed, in Unix milliseconds.
+pub(super) type Waiting = BTreeMap<String, (u64, u64)>;
 
 /// One node's knowledge of the findings and of the messages about them.
 pub(super) struct Outbox {
@@ -56,8 +63,27 @@ pub(super) struct Message {
 }
 
 impl Outbox {
-    pub(super) const fn new(posts: Posts, now: Instant) -> Self {
-        Self { posts, sightings: BTreeMap::new(), findings: Vec::new(), started: now }
+    /// `now_ms` is the Unix time of `now`.
+    pub(super) fn new(posts: Posts, waiting: Waiting, now: Instant, now_ms: u64) -> Self {
+        let instant = |ms| now.checked_sub(Duration::from_millis(now_ms.saturating_sub(ms)));
+        let sightings = waiting.into_iter().filter_map(|(key, (first, last))| {
+            Some((key, Sighting { first: instant(first)?, last: instant(last)? }))
+        });
+        let sightings = sightings.collect();
+        Self { posts, sightings, findings: Vec::new(), started: now }
+    }
+
+    /// What [`Self::new`] needs to go on waiting after a restart. `started_ms` is what it has got.
+    pub(super) fn waiting(&self, started_ms: u64) -> Waiting {
+        let step_ms = ALERTS.shorten(STORED_STEP).as_millis().max(1) as u64;
+        let unix_ms = |at: Instant| {
+            let (after, before) = (at - self.started, self.started - at);
+            (started_ms + after.as_millis() as u64).saturating_sub(before.as_millis() as u64)
+        };
+        let unposted = self.sightings.iter().filter(|(key, _)| !is_open(&self.posts, key));
+        let stored =
+            |it: &Sighting| (unix_ms(it.first), unix_ms(it.last).next_multiple_of(step_ms));
+        unposted.map(|(key, sighting)| (key.clone(), stored(sighting))).collect()
     }
 
     pub(super) const fn posts(&self) -> &Posts {
@@ -103,6 +129,15 @@ impl Outbox {
         self.trim();
     }
 
+    /// Makes way for other messages, because the webhook will refuse `message` again. The end of a
+    /// finding is dropped, and a beginning waits anew.
+    pub(super) fn set_aside(&mut self, mut message: Message, now: Instant, now_ms: u64) {
+        for (key, _) in message.changes.extract_if(.., |(_, title)| title.is_some()) {
+            self.sightings.entry(key).and_modify(|sighting| sighting.first = now);
+        }
+        self.record(message, now_ms);
+    }
+
     fn beginning(&self, now: Instant, finding: &Finding) -> Option<Message> {
         let wait = match finding.kind.severity {
             Severity::Critical => CRITICAL_AFTER,
@@ -131,9 +166,12 @@ impl Outbox {
             Some(((key, post.open_title.as_ref()?), gone, wait))
         }))?;
         let lines = ended.iter().map(|(_, title)| format!("NO LONGER REPORTED ({id}): {title}"));
-        let text = text_of(&Vec::from_iter(lines));
+        let mut lines = Vec::from_iter(lines.take(MAX_LINES));
+        lines.extend(
+            (ended.len() > MAX_LINES).then(|| format!("And {} more.", ended.len() - MAX_LINES)),
+        );
         Some(Message {
-            text,
+            text: text_of(&lines),
             changes: ended.iter().map(|(key, _)| ((*key).clone(), None)).collect(),
         })
     }

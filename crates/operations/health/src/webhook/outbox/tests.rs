@@ -14,7 +14,7 @@ struct Poster {
 
 impl Poster {
     fn new(posts: Posts) -> Self {
-        Self { outbox: Outbox::new(posts, Instant::now()), seconds: 0 }
+        Self { outbox: Outbox::new(posts, Waiting::new(), Instant::now(), 0), seconds: 0 }
     }
 
     /// The messages of the next `minutes`, in which the cluster has these findings.
@@ -113,4 +113,49 @@ fn the_released_sample_has_one_finding_to_end() {
         poster.pass(6, &[]),
         ["NO LONGER REPORTED (machine_missing): The cluster has lost n2"]
     );
+}
+
+#[test]
+fn a_restart_does_not_begin_the_wait_again_unless_it_was_long() {
+    let lasting = finding(&NO_LIMITS, &["a"]);
+    let mut before = Poster::new(Posts::new());
+    assert!(before.pass(4, &lasting).is_empty());
+    for (restarted_minute, messages) in [(5, 1), (60, 0)] {
+        let waiting = before.outbox.waiting(0);
+        let outbox = Outbox::new(Posts::new(), waiting, Instant::now(), restarted_minute * 60_000);
+        assert_eq!(Poster { outbox, seconds: 0 }.pass(1, &lasting).len(), messages);
+    }
+}
+
+#[test]
+fn the_end_of_many_findings_is_one_short_message() {
+    let names = Vec::from_iter((0..32).map(|number| format!("{number}{}", "x".repeat(700))));
+    let mut poster = Poster::new(Posts::new());
+    let lost = finding(&MACHINE_MISSING, &Vec::from_iter(names.iter().map(String::as_str)));
+    let texts = [poster.pass(6, &lost), poster.pass(6, &[])].concat();
+    assert!(texts.len() == 2 && texts[1].ends_with("\nAnd 29 more."), "{texts:?}");
+    assert!(texts.iter().all(|text| text.chars().count() < 1900));
+}
+
+#[test]
+fn a_refused_message_makes_way_for_the_next() {
+    let mut outbox = Outbox::new(Posts::new(), Waiting::new(), Instant::now(), 0);
+    let both = [finding(&BUCKET_FAILING, &["a"]), finding(&NO_LIMITS, &["a"])].concat();
+    let mut now = outbox.started;
+    for _ in 0..6 {
+        now += Duration::from_mins(1);
+        outbox.observe(now, &both);
+    }
+    let refused = outbox.due(now).unwrap();
+    assert!(refused.text.contains("bucket_failing"));
+    outbox.set_aside(refused, now, 0);
+    assert!(outbox.due(now).unwrap().text.contains("no_limits"));
+}
+
+#[test]
+fn the_released_sample_of_a_wait_goes_on() {
+    let sample = include_str!("../../../../../../tests/released/webhook-waiting-1.json");
+    let waiting = serde_json::from_str(sample).unwrap();
+    let outbox = Outbox::new(Posts::new(), waiting, Instant::now(), 1_799_161_500_000);
+    assert_eq!(Poster { outbox, seconds: 0 }.pass(1, &finding(&NO_LIMITS, &["a"])).len(), 1);
 }
