@@ -8,6 +8,7 @@ pub(crate) mod forget;
 pub(crate) mod identities;
 pub(crate) mod images;
 mod metrics;
+mod rotation;
 pub(crate) mod route_rules;
 mod scale;
 mod status;

@@ -112,6 +112,7 @@ def test_team(work: Path, machines: Machines, hook: Hook) -> None:
         with builds.repeating(), calls.repeating():
             work_from_two_copies(first, second, nodes)
             refuse_harm(first, nodes)
+            mistype_the_policy(first)
             correct_an_interrupted_deploy(first, nodes, calls)
             rotate_without_a_dead_machine(first, nodes, calls, hook)
             cure_a_dead_key(first, bucket, calls, hook)
@@ -191,7 +192,9 @@ def rotate_without_a_dead_machine(operator: Shell, nodes: Sequence[Machine], cal
         assert "has lost node1" in operator.run("buildbuildbuild status --check", 1)
         assert "--skip=node1" in operator.run("buildbuildbuild deploy", 1)
         output = operator.run(printed("docs/how-to/rotate-keys.md#rotate-keys").strip() + " --skip=node1")
-        assert output.count("healthy after") == 2 + 3 * 2 and "are new" in output
+        assert output.count("healthy after") == 2 + 3 * 2 and "are new" in output and "The signing key is new" in output
+        warnings = re.findall(r"(?m)^Warning: .*", output)
+        assert len(warnings) == len(set(warnings))
         assert "has skipped node1" in operator.run("buildbuildbuild status")
         calls.may_be_lost = True
     old_key, old_secret = old.split()[-1], re.findall("BBB_TOKEN='(.*)'", old)[0]
@@ -202,8 +205,21 @@ def rotate_without_a_dead_machine(operator: Shell, nodes: Sequence[Machine], cal
     wait_for("the service has failed twice", lambda: int(nodes[0].service("NRestarts")) > 1)
     nodes[0].run(f"ip address add {address}")
     wait_for("the service runs", lambda: nodes[0].service("ActiveState") == "active")
+    stale = f"BBB_TOKEN={old_secret} BBB_TLS_CERTIFICATE={FOLDER}/ca.pem buildbuildbuild token create admin/late --server=grpcs://node1:1234"
+    assert "has replaced this secret" in operator.run(stale, 1)
     assert "node1: healthy" in operator.run("buildbuildbuild deploy")
-    assert "3 members" in operator.run("buildbuildbuild status")
+    status = operator.run("buildbuildbuild status")
+    assert "3 members" in status and re.search(r"node4@deployed/node4 +worker +\d+ +\d\S+ +ok", status), status
+    assert len(set(re.findall(r"(?m)(?:leader|member) .* (\d+)$", status))) == 1, status
+
+
+def mistype_the_policy(operator: Shell) -> None:
+    operator.run("buildbuildbuild token create ci/main")
+    operator.run(f"sed -i.good 's|\"ci/|\"cl/|' {FOLDER}/policy.toml")
+    output = operator.run("buildbuildbuild deploy", 1)
+    assert re.search(r'\d - .*"ci/.*\n +\d+ \+ .*"cl/', output) and "The token ci/main has no rule any more" in output, output
+    assert "deploy --switch" in output and "no rule any more" in operator.run("buildbuildbuild deploy --dry_run")
+    operator.run(f"mv {FOLDER}/policy.toml.good {FOLDER}/policy.toml")
     calls.wait_for_next()
     calls.may_be_lost = False
 

@@ -9,6 +9,7 @@
 //! revocation are stored again. A token is not, because deleting its object is a way to revoke it.
 
 mod expiry;
+mod keys;
 mod revocations;
 mod rules;
 
@@ -116,14 +117,6 @@ impl AccessStore {
         }
     }
 
-    /// Returns whether there is a key now. A failure is no error, so that a node starts on a full
-    /// bucket.
-    async fn ensure_signing_key(&self) -> bool {
-        let name = format!("secret-{}.json", random_hex::<8>());
-        !self.snapshot().keys.is_empty()
-            || self.put(name, AccessEntry::Secret(random_hex::<32>())).await.is_ok()
-    }
-
     /// A lowercase message for each entry that was found deleted since the last call.
     pub(crate) fn take_losses(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.losses))
@@ -146,7 +139,7 @@ impl AccessStore {
             let outcome = if timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, requested).await.is_ok() {
                 let started = Instant::now();
                 let outcome = self.list_if_changed().await;
-                self.last_poll.send_replace((started, outcome.clone()));
+                self.last_poll.send_modify(|last| *last = (started, outcome.clone()));
                 outcome
             } else {
                 self.poll().await
@@ -274,6 +267,7 @@ impl AccessStore {
                     )
                 }
                 (AccessEntry::Token(_), _) => continue,
+                (AccessEntry::Secret(_), _) if keys::is_replaced(objects, name) => continue,
                 (AccessEntry::Secret(_), _) => {
                     "a key for sessions and share links is gone".to_owned()
                 }

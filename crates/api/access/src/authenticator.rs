@@ -25,6 +25,7 @@ use subtle::ConstantTimeEq as _;
 use crate::{
     Error,
     caller::{Caller, Credential, Interface, KnownHeader},
+    entries::TokenHash,
     header::RequiredHeader,
     identities::Identities,
     own_machine,
@@ -55,6 +56,7 @@ struct SharedSecret {
     id: KnownHeader,
     header: RequiredHeader,
     key: SigningKey,
+    hash: TokenHash,
 }
 
 impl Authenticator {
@@ -70,6 +72,7 @@ impl Authenticator {
             id,
             header: header.clone(),
             key: SigningKey::derive(header.value()),
+            hash: TokenHash::of(&String::from_utf8_lossy(header.value())),
         });
         Self { secrets: secrets.collect(), identities }
     }
@@ -169,6 +172,11 @@ impl Authenticator {
         client: &Client,
     ) -> Result<Caller, Error> {
         self.identities.check_certificate(client)?;
+        if let Credential::Header(id) | Credential::Session(id) = caller.credential
+            && self.secrets.iter().any(|it| it.id == id && self.identities.is_rotated_out(it.hash))
+        {
+            return Err(Error::invalid("deploy --rotate has replaced this secret"));
+        }
         let proof = self.proof(&caller, headers, client);
         let has_file = self.source() == PolicySource::File;
         let token = match (caller.credential, proof) {

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `token-HASH.json` | a [`StoredToken`]. Deleting it revokes the token |
 //! | `revoked-HASH.json` | the same without a person's claims, written before a token is deleted. It tells a revocation from a loss, and outlasts a restored backup. The sign-out of a session cookie has only this object |
-//! | `secret-RANDOM.json` | a key that signs sessions and share links |
+//! | `secret-RANDOM.json` | a key for sessions, share links and leases. The one whose name sorts first signs, so a rotation writes `secret--NUMBER-RANDOM.json` with a falling number |
 //! | `distrust-NUMBER-RANDOM.json` | a [`DistrustedWriter`]. Of the objects for one writer, the one whose name sorts last is in force |
 //! | `changed` | random digits, rewritten after each change of the others, so that nodes can poll one object instead of listing all |
 

@@ -9,6 +9,7 @@ mod calls;
 mod distrust;
 mod expiry;
 mod names;
+mod rotation;
 mod routing;
 pub(crate) mod seals;
 mod sso;

@@ -55,7 +55,8 @@ pub use outage::{BucketState, Operation, Outage, OutageGuard};
 pub use own_machine::{INVITE_COMMAND, may_be_rebound};
 pub use policy::Policy;
 pub use policy_file::{
-    PolicyFile, built_in::DEFAULT_RULES, parse::PolicyError, warnings::PolicyWarning,
+    PolicyFile, built_in::DEFAULT_RULES, change::TokenChange, parse::PolicyError,
+    warnings::PolicyWarning,
 };
 pub use removals::Removals;
 pub use rights::Rights;

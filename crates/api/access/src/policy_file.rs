@@ -4,6 +4,7 @@
 //! This module is pure: it verifies no credential and reads no clock.
 
 pub(crate) mod built_in;
+pub(crate) mod change;
 mod claims;
 mod fingerprint;
 pub(crate) mod parse;
@@ -185,6 +186,16 @@ impl PolicyFile {
     /// Whether any rule is for external workers.
     pub fn admits_workers(&self) -> bool {
         self.work_rules().next().is_some()
+    }
+
+    /// The patterns of the names of tokens that have a rule, in the order of the rules.
+    pub(crate) fn token_patterns(&self) -> Vec<String> {
+        let patterns = self.rules.iter().flat_map(|rule| match &rule.selector {
+            Selector::Token(patterns) => &patterns[..],
+            _ => &[],
+        });
+        let mut seen = HashSet::new();
+        patterns.map(Pattern::text).filter(|it| seen.insert(*it)).map(str::to_owned).collect()
     }
 
     /// The rules for external workers.

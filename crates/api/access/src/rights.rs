@@ -76,6 +76,12 @@ impl Rights {
         Self(self.0 & other.0)
     }
 
+    /// The difference.
+    #[must_use]
+    pub const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
     /// Whether these rights have one of `needed`, or nothing is needed.
     pub const fn allows_any(self, needed: Self) -> bool {
         needed.0 == 0 || self.0 & needed.0 != 0

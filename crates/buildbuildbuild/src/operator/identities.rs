@@ -69,6 +69,7 @@ pub(crate) fn routes(
     bound: SocketAddr,
     scheduler: SchedulerHandle,
 ) -> Router {
+    let rotation = super::rotation::routes(gate.clone(), scheduler.clone());
     let own_url = settings.grpc_url(bound);
     let pages = &settings.web_ui;
     let has_own_address = pages.public_url.is_some() || pages.listen.is_some();
@@ -104,6 +105,7 @@ pub(crate) fn routes(
         .route("/access/login", get(sign_in_pages).delete(log_out))
         .route("/access/tokens", get(list).put(create).delete(revoke))
         .with_state(gate)
+        .merge(rotation)
 }
 
 pub(crate) fn identities(gate: &Gate) -> Result<&Identities, HttpError> {

@@ -35,6 +35,8 @@ pub(crate) static RULES: &[RouteRule] = &[
     (Method::GET, "/access/tokens", Everywhere(Rights::ADMIN)),
     (Method::PUT, "/access/tokens", Everywhere(Rights::ADMIN)),
     (Method::DELETE, "/access/tokens", Everywhere(Rights::ADMIN)),
+    (Method::PUT, "/access/rotation", Everywhere(Rights::ADMIN)),
+    (Method::DELETE, "/access/rotation", Everywhere(Rights::ADMIN)),
 ];
 
 /// The caller that the router has attached to a request.

@@ -1,6 +1,8 @@
 //! The subcommand `token`, which creates, lists and revokes a cluster's access tokens through the
 //! route `/access/tokens`.
 
+use std::collections::BTreeSet;
+
 use anyhow::Context as _;
 use chrono::{DateTime, SecondsFormat};
 use http::Method;
@@ -13,6 +15,7 @@ use crate::{
 };
 
 const PATH: &str = "/access/tokens";
+const ROTATION_PATH: &str = "/access/rotation";
 
 /// The command line of `token`.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
@@ -109,11 +112,39 @@ impl ServerArgs {
     /// # Errors
     /// If the node cannot be reached or refuses.
     pub async fn revoke_tokens(&self, name: &str) -> anyhow::Result<()> {
-        let list: TokenList = serde_json::from_str(&self.connect().await?.get_text(PATH).await?)?;
-        if list.tokens.iter().any(|token| token.identity.strip_prefix("token:") == Some(name)) {
+        if self.token_names().await?.contains(name) {
             change(Method::DELETE, name.to_owned(), None, self).await?;
         }
         Ok(())
+    }
+
+    /// The names of the tokens that are not revoked.
+    ///
+    /// # Errors
+    /// If the node cannot be reached or refuses.
+    pub async fn token_names(&self) -> anyhow::Result<BTreeSet<String>> {
+        let list: TokenList = serde_json::from_str(&self.connect().await?.get_text(PATH).await?)?;
+        let names = list.tokens.iter().filter_map(|token| token.identity.strip_prefix("token:"));
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Has the cluster sign with a new key, and revoke the secrets with these hashes. Returns the
+    /// argument of [`Self::finish_rotation`].
+    ///
+    /// # Errors
+    /// If the node cannot be reached or refuses.
+    pub async fn begin_rotation(&self, hashes: &[String]) -> anyhow::Result<u64> {
+        let path = format!("{ROTATION_PATH}?revoke={}", hashes.join(","));
+        Ok(self.connect().await?.text(Method::PUT, &path).await?.parse()?)
+    }
+
+    /// Deletes the old signing keys. Returns false instead while running work may need them.
+    ///
+    /// # Errors
+    /// If the node cannot be reached or refuses.
+    pub async fn finish_rotation(&self, began_ms: u64) -> anyhow::Result<bool> {
+        let path = format!("{ROTATION_PATH}?began_ms={began_ms}");
+        Ok(self.connect().await?.text(Method::DELETE, &path).await?.parse()?)
     }
 }
 

@@ -17,6 +17,7 @@ mod installed;
 mod layout;
 mod node;
 mod plan;
+mod policy;
 mod record;
 mod recover;
 mod removal;
@@ -25,7 +26,7 @@ mod rotation;
 mod session;
 mod worker;
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use bbb_client::{CLUSTER_FOLDER, ServerArgs, print};
 use bbb_flags::{DeployArgs, Machine, machine_list::ListedMachine};
@@ -55,20 +56,26 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
     let folder = Folder::open(&args.dir)?;
     let binary = Binary::read(args.binary.as_deref())?;
     let rotation = args.rotate.then(|| Rotation::new(&folder)).transpose()?;
-    deploy(folder, &binary, args, own_machine).await?;
+    let mut printed_warnings = BTreeSet::new();
+    deploy(folder, &binary, args, own_machine, &mut printed_warnings).await?;
     let Some(rotation) = rotation else { return Ok(()) };
     let args = &DeployArgs { remove: Vec::new(), ..args.clone() };
+    let unfinished = |error: anyhow::Error| {
+        anyhow::anyhow!("{error:#}\nThe old secrets may still work. Run deploy --rotate again")
+    };
     let rounds = rotation.rounds();
     for (number, &round) in (1..).zip(rounds) {
         print(&format!("\nRound {number} of {}: {}.\n", rounds.len(), round.purpose()));
         rotation.enter(round, &Folder::open(&args.dir)?)?;
-        deploy(Folder::open(&args.dir)?, &binary, args, own_machine).await.map_err(|error| {
-            anyhow::anyhow!("{error:#}\nThe old secrets may still work. Run deploy --rotate again")
-        })?;
+        let folder = Folder::open(&args.dir)?;
+        deploy(folder, &binary, args, own_machine, &mut printed_warnings)
+            .await
+            .map_err(unfinished)?;
     }
     print(rotation.conclusion());
+    rotation.replace_signing_key(&Folder::open(&args.dir)?).await.map_err(unfinished)?;
     for ListedMachine { host, .. } in &args.skip {
-        print(&format!("Warning: {host} accepts the old secrets until a deploy reaches it.\n"));
+        print(&format!("Warning: {host} has the old secrets until a deploy reaches it.\n"));
     }
     Ok(())
 }
@@ -78,6 +85,7 @@ async fn deploy(
     binary: &Binary,
     args: &DeployArgs,
     own_machine: &Machine,
+    printed_warnings: &mut BTreeSet<String>,
 ) -> anyhow::Result<()> {
     let is_new = folder.machines.0.is_empty();
     args.machines.iter().for_each(|machine| folder.machines.add(machine.clone()));
@@ -91,14 +99,16 @@ async fn deploy(
     if is_new {
         clients::send_to_first_node(&mut folder, own_machine);
     }
-    let notes = settle_contents(&mut folder, &machines, args)?;
+    let notes = settle_contents(&mut folder, &machines, args).await?;
     let mut nodes = plan(&mut folder, binary, machines, args.here)?;
     let Some(warnings) = checks::run(&folder, binary, &mut nodes).await else {
         rollout::discard(&nodes).await;
         anyhow::bail!("a check has failed, so {UNCHANGED}");
     };
     rollout::sort(&mut nodes);
-    warnings.iter().for_each(|warning| print(&format!("Warning: {warning}\n")));
+    for warning in warnings.into_iter().filter(|it| printed_warnings.insert(it.clone())) {
+        print(&format!("Warning: {warning}\n"));
+    }
     print(&describe(&nodes, &removals, &args.skip, &notes));
     if args.dry_run {
         rollout::discard(&nodes).await;
@@ -106,7 +116,7 @@ async fn deploy(
     }
     folder.save()?;
     let mut roster = rollout::roster(&folder, &nodes, &earlier, &args.skip, &removals);
-    rollout::apply(&folder, &mut nodes, &mut roster).await?;
+    rollout::apply(&folder, &mut nodes, &mut roster, printed_warnings).await?;
     for removal in removals {
         roster.machines.retain(|entry| !removal.machine.is(&entry.host));
         removal.carry_out(&folder).await?;
@@ -123,7 +133,7 @@ async fn deploy(
 
 /// Makes the changes that follow from the folder, and refuses those that would do harm. Returns the
 /// notes for the plan.
-fn settle_contents(
+async fn settle_contents(
     folder: &mut Folder,
     machines: &[Reached],
     args: &DeployArgs,
@@ -138,6 +148,7 @@ fn settle_contents(
     let deleted = deletions::of(&old, &folder.values());
     let deleted = deleted.map_err(|slip| anyhow::anyhow!("{slip}. So {UNCHANGED}"))?;
     notes.extend(deleted.iter().map(|data| format!("This change deletes {data}.")));
+    notes.extend(policy::review(folder, &nodes, args.switch || args.dry_run).await?);
     Ok(notes)
 }
 

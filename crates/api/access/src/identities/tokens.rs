@@ -23,6 +23,7 @@ use crate::{
 /// Every node holds all tokens in memory, and lists them after each change, so the number of
 /// unexpired tokens is limited.
 pub(super) const MAX_TOKENS: usize = 10_000;
+const REVOKED: &str = "the token was revoked";
 
 /// A token, without its secret. Times are in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -101,9 +102,12 @@ impl Identities {
         });
         let expires = lifetime.transpose()?.map(expiry_after);
         if !self.policy().identify(Subject::Token(name))?.has_own_rule() {
-            let advice = match self.source() {
-                PolicySource::File => "add one, or choose a name that a rule has",
-                _ => "begin its name with dev/, ci/, pr/, worker/, metrics/ or admin/",
+            let advice = match (self.source(), self.token_patterns().join(", ")) {
+                (PolicySource::File, patterns) if patterns.is_empty() => "add one".to_owned(),
+                (PolicySource::File, patterns) => {
+                    format!("add one, or choose a name like {patterns}")
+                }
+                _ => "begin its name with dev/, ci/, pr/, worker/, metrics/ or admin/".to_owned(),
             };
             let what = format!("no rule of the policy is for the token {name:?}; {advice}");
             return Err(Error::Invalid(what));
@@ -122,6 +126,11 @@ impl Identities {
             .record(by, AuditEvent::TokenCreated, &format!("token:{name}, id {}", hash.id()))
             .await;
         Ok(token)
+    }
+
+    /// The names that a token may have, such as `dev/*`.
+    pub fn token_patterns(&self) -> Vec<String> {
+        self.policy().token_patterns()
     }
 
     /// Whether the node serves its own machine, and nobody has ever had a token. All actions are
@@ -278,7 +287,7 @@ impl Identities {
         let mut snapshot = self.access_store.snapshot();
         if let Some(name) = policy.tokens.get(&hash) {
             if snapshot.revoked.contains_key(&hash) {
-                return Err(Error::invalid("the token was revoked"));
+                return Err(Error::invalid(REVOKED));
             }
             return Ok((policy.identify(Subject::Token(name))?, u64::MAX));
         }
@@ -286,8 +295,14 @@ impl Identities {
             snapshot = self.access_store.catch_up().await?;
         }
         let token = snapshot.tokens.get(&hash);
-        let token =
-            token.ok_or_else(|| Error::invalid("the token is not known, or was revoked"))?;
+        let token = token.ok_or_else(|| {
+            let is_revoked = snapshot.revoked.contains_key(&hash);
+            Error::invalid(if is_revoked {
+                REVOKED
+            } else {
+                "the token is not known, or was revoked"
+            })
+        })?;
         let expires = token.expires.unwrap_or(u64::MAX);
         if expires <= now() {
             return Err(Error::invalid("the token has expired"));

@@ -13,10 +13,11 @@ use tokio::{
 
 const AS_ROOT: &str = r#"[ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@""#;
 /// Turn off what people configure for their own logins, as `scp` does.
-const OPENSSH_OPTIONS: [&str; 4] = [
+const OPENSSH_OPTIONS: [&str; 5] = [
     "-oRemoteCommand=none",
     "-oRequestTTY=no",
     "-oClearAllForwardings=yes",
+    "-oForwardAgent=no",
     "-oPermitLocalCommand=no",
 ];
 

@@ -149,6 +149,7 @@ fn secrets(folder: &Folder) -> Vec<&'static str> {
         (has(&["tls_key"]), "the key of the TLS certificate"),
         (has(&["registry_config"]), "the registry credentials"),
         (has(&["webhook"]), "the address of the webhook"),
+        (has(&["policy"]), "the signing key"),
         (has(&["policy"]), "the clients' tokens"),
     ];
     all.into_iter().filter_map(|(is_known, secret)| is_known.then_some(secret)).collect()

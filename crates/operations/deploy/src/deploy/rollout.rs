@@ -59,12 +59,13 @@ pub(super) fn roster(
     roster
 }
 
+/// Prints the warnings that are not yet among `warnings`, and adds them.
 pub(super) async fn apply(
     folder: &Folder,
     nodes: &mut [Node],
     roster: &mut Roster,
+    warnings: &mut BTreeSet<String>,
 ) -> anyhow::Result<()> {
-    let mut warnings = BTreeSet::new();
     for index in 0..nodes.len() {
         let peers = required_peers(&nodes[index], nodes);
         let began = Instant::now();

@@ -1,10 +1,15 @@
 //! `deploy --rotate`: the edits of the folder with which the cluster key and the administrator's
-//! secret change under running builds. A deploy follows each.
+//! secret change under running builds. A deploy follows each. The signing key changes last, when the
+//! holders of the old secrets can no longer read it through a node.
 //!
 //! It begins once all machines agree with the folder, so they all send with the folder's first key,
 //! also after an interrupted rotation. Therefore it keeps no state.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
+use bbb_access::TokenHash;
+use bbb_client::{ServerArgs, print};
 
 use super::folder::Folder;
 use crate::init::{new_secret, replace_private};
@@ -12,6 +17,7 @@ use crate::init::{new_secret, replace_private};
 const KEY: &str = "BBB_SECRET_KEY";
 const KEY_FILE: &str = "secret_key_file";
 const HEADER: &str = "BBB_REQUIRED_HEADER";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The secrets before and after a rotation.
 pub(super) struct Rotation {
@@ -88,6 +94,25 @@ impl Rotation {
             edits.extend(names.map(|name| (name, values.next())));
         }
         folder.set_variables(&edits)
+    }
+
+    /// Also revokes the old values of `--required_header`, which a skipped machine would accept.
+    pub(super) async fn replace_signing_key(&self, folder: &Folder) -> anyhow::Result<()> {
+        // The folder has no client certificate.
+        let (Some((old, _)), None) = (&self.headers, &folder.flags.tls_client_ca) else {
+            print("The signing key stays; see docs/how-to/rotate-keys.md.\n");
+            return Ok(());
+        };
+        let secrets = old.iter().filter_map(|header| header.split_once('='));
+        let hashes = Vec::from_iter(secrets.map(|(_, value)| TokenHash::of(value).to_string()));
+        let admin = ServerArgs::of_admin_file(&folder.dir)?;
+        let began_ms = admin.begin_rotation(&hashes).await.context("cannot add a signing key")?;
+        print("Waiting for the actions and calls that began with the old signing key.\n");
+        while !admin.finish_rotation(began_ms).await.context("cannot delete the old signing key")? {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        print("The signing key is new, so all browser sessions and share links have ended.\n");
+        Ok(())
     }
 
     pub(super) fn conclusion(&self) -> &'static str {
