@@ -9,6 +9,7 @@
 //! because their commands need its port, and may need its scheduler and its slots.
 
 use std::{
+    convert::Infallible,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -122,10 +123,19 @@ impl Shutdown<'_> {
             }
         };
         let awaited = || self.calls.describe();
+        // The machine may go before the calls have ended.
+        let copying = async {
+            if let Some(pending) = self.tiers.and_then(|tiers| tiers.pending_entries()) {
+                pending.hand_over().await;
+            }
+            std::future::pending::<Infallible>().await
+        };
         tokio::select! {
+            biased;
             _ = timeout(MAX_CALL_WAIT, finishing) => {}
             _ = self.groups.failed() => {}
             never = systemd::announce_wait_for_calls(self.drain_timeout, awaited) => match never {},
+            never = copying => match never {},
         }
     }
 
