@@ -20,6 +20,7 @@ use buildbuildbuild::{
     process::{self, log_filter, log_writer::LossyWriter},
 };
 use tokio::runtime;
+use tracing_subscriber::{filter::filter_fn, prelude::*};
 
 /// The command line is wrong; nothing was started.
 const USAGE_EXIT_CODE: u8 = 2;
@@ -164,7 +165,8 @@ fn start_log(settings: &Settings) -> anyhow::Result<()> {
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal());
     match settings.log_format {
-        LogFormat::Text => log.init(),
+        // The spans name tasks, which mean nothing to an operator.
+        LogFormat::Text => log.finish().with(filter_fn(|metadata| metadata.is_event())).init(),
         LogFormat::Json => log.json().init(),
     }
     Ok(())

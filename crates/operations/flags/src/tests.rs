@@ -209,6 +209,7 @@ fn each_value_is_parsed() {
         ("--fetch_only=Example.org:443", |s| s.fetch.only[0].to_string(), "example.org:443"),
         ("--no_cleanup_execroot=fail", |s| format!("{:?}", s.keep_exec_root), "Failed"),
         ("--loglevel=panic", |s| s.log_filter.clone(), "error"),
+        ("--loglevel=Warning", |s| s.log_filter.clone(), "warn"),
         ("--loglevel=WARN,bbb_storage=debug", |s| s.log_filter.clone(), "warn,bbb_storage=debug"),
         (
             "--loglevel=bbb_worker::stage=fatal",

@@ -370,7 +370,7 @@ pub(crate) fn log_filter(text: &str) -> Result<String, Refusal> {
         };
         let level = match level.to_ascii_lowercase().as_str() {
             "panic" | "fatal" | "error" => "error",
-            "warn" => "warn",
+            "warn" | "warning" => "warn",
             "info" => "info",
             "debug" => "debug",
             "trace" => "trace",

@@ -88,7 +88,11 @@ pub(super) fn merge(
             let others = view.into_iter().flat_map(ClusterView::others);
             let all = others.flat_map(|it| &it.properties.alerts.machines).chain(&alerts.machines);
             let (nodes, cause) = machines::describe(all.filter(|it| it.kind == kind.id));
-            return Finding { kind, nodes, cause, remedy: kind.remedy.to_owned() };
+            let mut remedy = kind.remedy.to_owned();
+            if *kind == kinds::MACHINE_MISSING && alerts.deploy.is_some() {
+                remedy += " If it is gone for good, run deploy --remove HOST.";
+            }
+            return Finding { kind, nodes, cause, remedy };
         }
         let (cause, remedy) = match own(kind) {
             Some(Diagnosis { cause, remedy }) => (Some(cause), remedy),

@@ -122,7 +122,7 @@ pub(crate) const BUCKET_FAILING: FindingKind = FindingKind {
     state: HealthState::BucketFailing,
     severity: Severity::Critical,
     title: "The bucket fails for {nodes}",
-    remedy: "Check the bucket's server or mount, and the credentials. Nodes recover without a restart.",
+    remedy: "Check that the node reaches the bucket and may write it. Nodes recover without a restart.",
 };
 
 pub(crate) const NO_PEERS: FindingKind = FindingKind {
@@ -452,7 +452,7 @@ pub const MACHINE_MISSING: FindingKind = FindingKind {
     state: HealthState::Degraded("machine missing"),
     severity: Severity::Warning,
     title: "The cluster has lost {nodes}",
-    remedy: "Start the machine or its service, and read its log. If deploy has installed it and it is gone for good, run deploy --remove HOST.",
+    remedy: "Start the machine or its service, and read its log.",
 };
 
 pub(crate) const MACHINE_UNLISTED: FindingKind = FindingKind {

@@ -7,7 +7,7 @@ use object_store::{ObjectStoreExt as _, path::Path};
 use tokio::time::timeout;
 
 use crate::{
-    BucketError, BucketLocation, BucketSettings, aws::AwsEnvironment, cloud::CloudEnvironment,
+    BucketError, BucketSettings, aws::AwsEnvironment, cloud::CloudEnvironment,
     credentials::credentials_failure, retry::Failure, store::ObjectClients,
 };
 
@@ -39,14 +39,27 @@ impl BucketError {
         self
     }
 
-    /// Adapts the advice for Google or Azure, and for an S3 bucket without configured credentials.
+    /// Adapts the advice for Google, Azure or a folder, and for S3 without configured credentials.
     pub fn explained_by(self, settings: &BucketSettings) -> Self {
         if let Some(cloud) = settings.location.cloud() {
             return cloud.explain(&CloudEnvironment::of_process(), self);
         }
-        let lacks_keys = matches!(settings.location, BucketLocation::S3 { .. })
-            && !AwsEnvironment::of_process().has_configured_credentials();
-        if lacks_keys { self.without_configured_keys() } else { self }
+        if settings.location.is_folder() {
+            return self.of_folder();
+        }
+        let has_keys = AwsEnvironment::of_process().has_configured_credentials();
+        if has_keys { self } else { self.without_configured_keys() }
+    }
+
+    fn of_folder(self) -> Self {
+        match self {
+            Self::Refused { location, step, what } | Self::Unreachable { location, step, what } => {
+                // The permission of S3 follows the verb.
+                let step = step.split_once(" (").map_or(step, |(verb, _)| verb);
+                Self::FolderFails { location, step, what }
+            }
+            other => other,
+        }
     }
 
     /// Without configured credentials, the node uses the machine's role, so a refusal concerns that

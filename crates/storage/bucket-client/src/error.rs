@@ -137,6 +137,18 @@ pub enum BucketError {
         /// What happened.
         what: String,
     },
+    /// [`Self::Refused`] or [`Self::Unreachable`], for a bucket that is a folder.
+    #[error(
+        "--bucket={location}: cannot {step}; check that the folder is there and that this user may write it: {what}"
+    )]
+    FolderFails {
+        /// Which bucket.
+        location: String,
+        /// What was tried.
+        step: &'static str,
+        /// What happened.
+        what: String,
+    },
     /// `--expire_after` is too short.
     #[error("--expire_after: {what}")]
     ExpireAfter {

@@ -39,6 +39,11 @@ impl BucketLocation {
         }
     }
 
+    /// Whether it is a folder.
+    pub const fn is_folder(&self) -> bool {
+        matches!(self, Self::Folder(_))
+    }
+
     /// The cloud, unless this is an S3 bucket or a folder.
     pub const fn cloud(&self) -> Option<Cloud> {
         match self {

@@ -57,7 +57,7 @@ pub enum Failure {
     Gone(String),
     /// The server rejects the request permanently.
     #[error(
-        "the bucket refuses the request; check credentials, permissions, size limits, --bucket and, for S3, --region: {0}"
+        "the bucket refuses the request; check credentials, permissions, size limits and --bucket: {0}"
     )]
     Refused(String),
     /// What the bucket returns is damaged or incomplete.

@@ -125,7 +125,8 @@ impl Probe<'_> {
         if format == Format::Two {
             tracing::info!(
                 bucket = %self.location,
-                "Starting a new bucket; if it should hold data, check --bucket and that its share is mounted"
+                "Starting a new bucket; if it should hold data, check --bucket{}",
+                if self.location.is_folder() { " and that its share is mounted" } else { "" }
             );
             if let Some((name, value)) = self.settings.initial_setting {
                 self.write(&self.keys.meta(name), value.into()).await?;

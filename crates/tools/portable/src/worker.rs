@@ -22,7 +22,7 @@ use bbb_process_sandbox::ProcessSandbox;
 use bbb_sandbox_api::Sandbox;
 use bbb_scheduler::{Demand, WorkerOffer};
 use bbb_worker::{LocalExecutor, Settings, default_prefetch, stop_inheritance, tool_reporter};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
 pub(crate) use flags::Args;
 
@@ -52,6 +52,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<()> {
         // written.
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal())
+        .finish()
+        .with(filter_fn(|metadata| metadata.is_event()))
         .init();
     let cache_dir = args.cache_dir.clone().or_else(machine::cache_dir);
     let cache_dir = cache_dir.context("HOME is not set; give --cache_dir")?;

@@ -55,6 +55,7 @@ pub(super) async fn check(
     };
     let fix = match cloud {
         Some(cloud) => format!("Check the credentials, and grant the role '{}'.", cloud.role()),
+        None if flags.location.is_folder() => "Let this user write the folder.".to_owned(),
         None => "Check the credentials and --region, and grant this permission.".to_owned(),
     };
     for &(permission, ref answer) in &found.refusals {

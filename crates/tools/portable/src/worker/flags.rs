@@ -137,6 +137,7 @@ fn log_filter(text: &str) -> Result<String, &'static str> {
         let level = level.to_ascii_lowercase();
         match level.as_str() {
             "panic" | "fatal" => directives.push(format!("{target}error")),
+            "warning" => directives.push(format!("{target}warn")),
             "error" | "warn" | "info" | "debug" | "trace" => {
                 directives.push(format!("{target}{level}"));
             }
@@ -174,5 +175,6 @@ mod tests {
     #[test]
     fn log_levels_are_those_of_a_node() {
         assert_eq!(log_filter("Fatal, bbb_disk=DEBUG").unwrap(), "info,error,bbb_disk=debug");
+        assert_eq!(log_filter("warning").unwrap(), "info,warn");
     }
 }
