@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bbb_action_diff::{
     ChangeSummary, ExecutionLog, FileChange, TreeDiff, TreeEntry, changed_paths_among,
@@ -11,7 +12,7 @@ use bbb_action_diff::{
 use bbb_build_events::{Build, File};
 use bbb_digest::Function;
 use bbb_rows::{CauseKind, NotReused};
-use bbb_store::{CasExt as _, Stores};
+use bbb_store::{CasExt as _, Scoped, Stores};
 use tokio::sync::Mutex;
 
 use crate::request::Request;
@@ -127,7 +128,11 @@ impl<'a> Comparer<'a> {
     /// The outputs of the action's cached result; none without one.
     pub(crate) async fn outputs(&self, request: &Request) -> Result<Vec<TreeEntry>> {
         let Some(stores) = self.stores(request) else { return Ok(Vec::new()) };
-        let result = stores.action_cache.get(request.digest).await?;
+        let mut results = stores.action_cache;
+        if !request.scope.is_empty() {
+            results = Arc::new(Scoped::new(results, Arc::clone(&request.scope), Duration::MAX));
+        }
+        let result = results.get(request.digest).await?;
         Ok(result
             .map_or_else(Vec::new, |it| bbb_action_diff::outputs(request.digest.function(), &it)))
     }

@@ -68,7 +68,7 @@ impl EarlierRequests {
         let Some(until) = misses.iter().map(|miss| miss.ts).max() else { return Ok(earlier) };
         earlier.has_origin = !build.user_name.is_empty() || !build.branch.is_empty();
         earlier.related = related_builds(index, build, until).await?;
-        let search = SearchScope { index, build, until };
+        let search = SearchScope { index, build, until, scope: Arc::clone(&misses[0].scope) };
         let related = earlier.related_ids(|_| true);
         let others =
             if earlier.related.is_empty() { SearchedBuilds::All } else { SearchedBuilds::Latest };
@@ -260,7 +260,7 @@ impl EarlierRequests {
         Ok(())
     }
 
-    /// The latest requests of other builds that have a result, for each group.
+    /// The latest requests of other builds that have a result for this one, for each group.
     async fn search(
         &mut self,
         search: &SearchScope<'_>,
@@ -270,11 +270,15 @@ impl EarlierRequests {
         per_group: usize,
     ) -> Result<HashMap<MatchKey, Vec<Request>>> {
         let own_id = search.build.invocation.clone();
+        let own_scope = Arc::clone(&search.scope);
         let group_of = Arc::new(move |row: &ActionRow| {
             let is_own = !own_id.is_empty() && row.invocation == own_id;
             // A merged request shares its execution with another row.
             let counts = !is_own && row.exit_code.is_some() && row.outcome != Outcome::Merged;
-            group_of(row).filter(|_| counts).map(MatchKey::group_id)
+            // The build could not have got a result of another scope.
+            let scope = if row.outcome == Outcome::Hit { &row.writer_scope } else { &row.scope };
+            let is_visible = scope.is_empty() || **scope == *own_scope;
+            group_of(row).filter(|_| counts && is_visible).map(MatchKey::group_id)
         });
         let by_id: HashMap<_, _> = keys.keys().map(|&key| (key.group_id(), key)).collect();
         let keys = keys.into_iter().map(|(key, lookup)| (key.group_id(), lookup)).collect();
@@ -294,6 +298,8 @@ struct SearchScope<'a> {
     index: &'a RowIndex,
     build: &'a InvocationRow,
     until: Timestamp,
+    /// The scope of the client's credential.
+    scope: Arc<str>,
 }
 
 impl SearchScope<'_> {
