@@ -189,8 +189,11 @@ impl execution_server::Execution for Execution {
     ) -> Result<Response<Operations>, Status> {
         let caller = caller::of(request.extensions());
         let name = &request.get_ref().name;
-        let watch = find(&self.gate, &*self.dispatch, &caller, Rights::READ, name).await?;
-        Ok(Response::new(updates(watch, None, Completion::default(), None)))
+        let mut watch = find(&self.gate, &*self.dispatch, &caller, Rights::READ, name).await?;
+        let state = watch.current();
+        let call = call_build::resumed(&self.gate, self.builds.as_ref(), &caller, &state).await;
+        let completion = Completion { resumed_call: call.map(Box::new), ..Completion::default() };
+        Ok(Response::new(updates(watch, None, completion, None)))
     }
 }
 
@@ -266,6 +269,11 @@ fn updates(
             stream_state.completion.outputs.take_if(|_| state.stage.is_completed())
         {
             outputs.record_finished();
+        }
+        if let Some(call) =
+            stream_state.completion.resumed_call.take_if(|_| state.stage.is_completed())
+        {
+            call.end(&state);
         }
         stream_state.next =
             if state.stage.is_completed() { NextUpdate::End } else { NextUpdate::Changed };

@@ -12,6 +12,7 @@ mod viewed;
 mod why;
 mod why_text;
 
+pub(crate) use self::output::OutputTail;
 use self::viewed::ViewedAction;
 use crate::addressed_blob::digest_text;
 use crate::files::DirectoryListing;

@@ -103,6 +103,20 @@ pub enum Failure {
     NotStarted,
 }
 
+impl Failure {
+    const LOST_CALL: &str = "the call has no result, and is not repeated";
+
+    /// The failure of a call whose command may have started.
+    pub fn lost_call(reason: &str) -> Self {
+        Self::Unsatisfiable(format!("{}: {reason}", Self::LOST_CALL).into())
+    }
+
+    /// Whether it is one of [`Self::lost_call`].
+    pub fn is_lost_call(&self) -> bool {
+        matches!(self, Self::Unsatisfiable(why) if why.starts_with(Self::LOST_CALL))
+    }
+}
+
 /// The history of attempts: why each one failed, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttemptHistory(pub Vec<String>);

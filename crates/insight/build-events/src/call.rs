@@ -26,6 +26,8 @@ const OWN_FAILURE: i32 = 125;
 
 /// A call has no more events than this.
 const MAX_EVENTS: usize = 8;
+/// How many of them [`Ingest::record_call`] sends.
+const EVENTS_OF_START: u64 = 2;
 
 /// What is known of a call when it is submitted.
 #[derive(Clone, Debug)]
@@ -71,14 +73,7 @@ impl Ingest {
     /// Lists a call as a running build. The events are stored in the background.
     pub fn record_call(&self, call: CallStart) -> RecordedCall {
         let CallStart { id, instance, sender, command, origin } = call;
-        let (requests, mut written) = mpsc::channel::<Request>(MAX_EVENTS);
-        let pieces = stream::poll_fn(move |task| written.poll_recv(task)).map(|request| {
-            Ok(MessagePiece { bytes: request.encode_to_vec().into(), ends_message: true })
-        });
-        // Nobody would send an event again, so the acknowledgements are of no use.
-        drop(self.receive(sender, pieces.boxed()));
-        let stream = StreamId { build_id: id.clone(), invocation_id: id, ..StreamId::default() };
-        let mut recorded = RecordedCall { stream, instance, last_sequence: 0, requests };
+        let mut recorded = self.open_call(id, instance, sender);
         let mut words = command.into_iter().map(quoted);
         let command = words.next().unwrap_or_default();
         let started = proto::Started { command, is_call: true, ..Default::default() };
@@ -94,6 +89,33 @@ impl Ingest {
         let payload = Some(Payload::Metadata(proto::Pairs { pairs }));
         recorded.send_event(Event { payload, ..Event::default() });
         recorded
+    }
+
+    /// Continues the build of a call that another node has listed. If that node ends it too, its
+    /// events have the same numbers, and count once.
+    pub fn resume_call(
+        &self,
+        id: String,
+        instance: InstanceName,
+        sender: Option<Sender>,
+    ) -> RecordedCall {
+        RecordedCall { last_sequence: EVENTS_OF_START, ..self.open_call(id, instance, sender) }
+    }
+
+    fn open_call(
+        &self,
+        id: String,
+        instance: InstanceName,
+        sender: Option<Sender>,
+    ) -> RecordedCall {
+        let (requests, mut written) = mpsc::channel::<Request>(MAX_EVENTS);
+        let pieces = stream::poll_fn(move |task| written.poll_recv(task)).map(|request| {
+            Ok(MessagePiece { bytes: request.encode_to_vec().into(), ends_message: true })
+        });
+        // Nobody would send an event again, so the acknowledgements are of no use.
+        drop(self.receive(sender, pieces.boxed()));
+        let stream = StreamId { build_id: id.clone(), invocation_id: id, ..StreamId::default() };
+        RecordedCall { stream, instance, last_sequence: 0, requests }
     }
 }
 

@@ -55,9 +55,9 @@ table! {
         exit_code: Option<i64>,
         /// The gRPC status code of the execution: 0 is OK, 1 cancelled, 4 timed out.
         status: u64,
-        /// For a result that is not cached, the digest of its standard output.
+        /// The digest of the standard output.
         stdout: String,
-        /// For a result that is not cached, the digest of its standard error.
+        /// The digest of the standard error.
         stderr: String,
         /// The worker that ran the action.
         worker: String,

@@ -176,6 +176,7 @@ impl ActionConverter {
         let function = Function::from_name(&row.digest_function)?;
         let digest = |text: &str| bbb_action_diff::parse_digest(function.name(), text);
         let logs = [("stdout", &row.stdout), ("stderr", &row.stderr)].into_iter();
+        let logs = logs.filter(|_| row.failed() || row.miss_reason == MissReason::NotCacheable);
         let logs = logs.filter_map(|(name, text)| Some((name, digest(text)?)));
         // The request for an uploaded result follows the execution, which the client also waited
         // for.

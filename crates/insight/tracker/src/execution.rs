@@ -3,12 +3,13 @@
 //!
 //! The response stream reports the states. If the client leaves, the execution is *detached* and
 //! its operation is polled instead, because a watch would keep the scheduler from cancelling it.
-//! `WaitExecution` therefore records nothing, on any node.
+//! `WaitExecution` therefore records no row, on any node.
 
 mod detached;
 mod finish;
 mod outcome;
 mod phases;
+mod resumed;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -27,6 +28,7 @@ use tokio::time::Instant;
 
 use self::outcome::OperationOutcome;
 use self::phases::ObservedPhases;
+pub use self::resumed::ResumedCall;
 use crate::action_rows::ActionRows;
 use crate::comparison::ActionFieldHashes;
 use crate::history::MissCause;

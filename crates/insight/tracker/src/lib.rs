@@ -27,7 +27,9 @@ mod transfers;
 
 pub use action_rows::PendingUpload;
 pub use bbb_rows::NotReused;
-pub use execution::{AdmittedAction, CALL_COMMAND, PendingExecution, TrackedExecution};
+pub use execution::{
+    AdmittedAction, CALL_COMMAND, PendingExecution, ResumedCall, TrackedExecution,
+};
 pub use history::conflict_row;
 pub use live::{
     LiveAction, LiveActions, LiveStage, PRIVATE_SOURCE, describe, is_call, is_private, log_names,

@@ -4,7 +4,7 @@
 use bbb_action_diff::{TreeEntry, TreeNode};
 use bbb_digest::Function;
 use bbb_reapi::proto::{protobuf, reapi};
-use bbb_rows::{ActionRow, MissReason, Outcome};
+use bbb_rows::{ActionRow, Outcome};
 use bbb_scheduler::{Estimate, EstimateBasis};
 use bbb_store::ActionResult;
 use prost::Message as _;
@@ -23,12 +23,11 @@ pub(crate) fn fill(
     result: &ActionResult,
 ) -> Vec<TreeEntry> {
     row.exit_code = Some(result.exit_code.into());
-    let is_cached = !row.failed() && row.miss_reason != MissReason::NotCacheable;
-    // The digest as text, which rows hold only for a result that is not cached, and the size.
+    // The digest as text, and the size. A later run may replace the cached result.
     let stream = |digest: &Option<reapi::Digest>, raw: &[u8]| {
         let digest = digest.as_ref().filter(|digest| digest.size_bytes > 0);
         let digest = digest.and_then(|digest| bbb_reapi::digest(function, digest).ok());
-        let text = digest.filter(|_| !is_cached).map(digest_text).unwrap_or_default();
+        let text = digest.map(digest_text).unwrap_or_default();
         (text, digest.map_or(raw.len() as u64, |digest| digest.size_bytes()))
     };
     (row.stdout, row.stdout_bytes) = stream(&result.stdout_digest, &result.stdout_raw);

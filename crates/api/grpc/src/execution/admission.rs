@@ -14,7 +14,8 @@ use bbb_scheduler::{ActionKey, Restrictions, Share, Submission};
 use bbb_store::{ActionResult, Error, Provenance, Stores};
 use bbb_telemetry::Client;
 use bbb_tracker::{
-    ActionRequest, AdmittedAction, NotReused, PendingExecution, ReusableResult, describe,
+    ActionRequest, AdmittedAction, NotReused, PendingExecution, ResumedCall, ReusableResult,
+    describe,
 };
 use http::HeaderMap;
 use tonic::Status;
@@ -50,6 +51,8 @@ pub(super) struct Completion {
     pub(super) outputs: Option<ExpectedOutputs>,
     /// A line for the response's message.
     pub(super) note: Option<&'static str>,
+    /// The build to end, in case the node that has accepted the call is gone.
+    pub(super) resumed_call: Option<Box<ResumedCall>>,
 }
 
 impl Execution {
@@ -175,7 +178,7 @@ impl Execution {
         AdmissionOutcome::Admitted(
             Box::new(submission),
             pending,
-            Box::new(Completion { inlining, outputs, note }),
+            Box::new(Completion { inlining, outputs, note, resumed_call: None }),
         )
     }
 

@@ -27,7 +27,7 @@ const MAX_READ_TIME: Duration = Duration::from_secs(2);
 
 /// The end of an action's stdout or stderr.
 #[derive(Default, Serialize)]
-pub(super) struct OutputTail {
+pub(crate) struct OutputTail {
     /// The end of the output. Empty despite a size if it is no longer in the cache.
     tail: String,
     size_bytes: u64,
@@ -39,7 +39,7 @@ pub(super) struct OutputTail {
 
 impl OutputTail {
     /// The current end of a growing log. Empty if the log cannot be read yet.
-    pub(super) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
+    pub(crate) async fn live(logs: &dyn Logs, resource: &str, secrets: &Secrets) -> Self {
         Self::of_log(logs, resource, secrets, END_OF_LOG_PAUSE, MAX_READ_TIME).await
     }
 
@@ -124,7 +124,7 @@ impl OutputTail {
     }
 
     /// A section, or nothing if there is no output.
-    pub(super) fn draw(&self, title: &str) -> Html {
+    pub(crate) fn draw(&self, title: &str) -> Html {
         let aside = html! {
             div.row {
                 @if self.size_bytes > TAIL_BYTES as u64 { span { "The end of " (format::bytes(self.size_bytes)) } }

@@ -121,8 +121,8 @@ async fn read_stdout_and_stderr(
     let of_result = |digest: Option<_>| bbb_reapi::digest(function, digest?).ok();
     let [(stdout_digest, stdout_raw), (stderr_digest, stderr_raw)] =
         match (&viewed.row, &viewed.result) {
-            // If the selected execution failed, a cached result belongs to another execution.
-            (Some(row), result) if row.failed() || result.is_none() => {
+            // The cached result may belong to another execution.
+            (Some(row), result) if row.failed() || result.is_none() || names_output(row) => {
                 [of_row(&row.stdout), of_row(&row.stderr)]
             }
             (_, Some(result)) => [
@@ -136,6 +136,13 @@ async fn read_stdout_and_stderr(
         OutputTail::from_cas(address, stdout_digest, stdout_raw, "stdout", secrets, failed),
         OutputTail::from_cas(address, stderr_digest, stderr_raw, "stderr", secrets, failed),
     )
+}
+
+/// Whether the row has a result, and the digest of each of its streams that is not empty.
+fn names_output(row: &ActionRow) -> bool {
+    let streams = [(&row.stdout, row.stdout_bytes), (&row.stderr, row.stderr_bytes)];
+    row.exit_code.is_some()
+        && streams.iter().all(|(digest, bytes)| *bytes == 0 || !digest.is_empty())
 }
 
 fn draw(viewed: &ViewedAction, view: &OverviewView<'_>, discarded: &Html, offset: usize) -> Page {

@@ -1,10 +1,13 @@
 //! The overview of a call of the subcommand `run`: its command, its verdict, its output, and the
 //! builds that its command has started. Those have the call's id as their build id.
 
-use bbb_html::{Tone, banner, command, section};
+use std::sync::OnceLock;
+
+use bbb_html::{Tone, banner, command, section, section_with};
 use bbb_row_index::BuildFilter;
 use bbb_rows::{BuildStatus, Timestamp};
-use maud::html;
+use bbb_scheduler::{OperationState, Stage};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::failures::{self, Failure};
@@ -13,11 +16,14 @@ use super::invocation::{BuildSource, Invocation};
 use super::overview::BuildOverview;
 use super::paging::PageWindow;
 use super::{attachment, masking, overview};
+use crate::action::OutputTail;
 use crate::action_failure::with_details;
 use crate::error::Result;
 use crate::excerpt::Excerpt;
 use crate::listings::{BuildListEntry, builds_table};
+use crate::live;
 use crate::request::{PageRequest, PageResult};
+use crate::secrets::Secrets;
 
 /// Of a command with more builds, the latest are shown.
 const MAX_BUILDS: usize = 50;
@@ -31,6 +37,8 @@ struct CallView {
     overview: BuildOverview,
     /// The end of the output, unless a failure has it.
     output: Vec<Excerpt>,
+    /// The stdout and stderr so far, while the command runs.
+    live_output: Option<[OutputTail; 2]>,
     /// The builds of the command, the latest first.
     builds: Vec<BuildListEntry>,
 }
@@ -39,6 +47,7 @@ pub(super) async fn page(request: PageRequest, call: Invocation) -> PageResult {
     let failure = failure(&request, &call).await;
     let view = CallView {
         output: if failure.is_some() { Vec::new() } else { output(&request, &call).await },
+        live_output: live_output(&request, &call).await,
         overview: BuildOverview::of_failures(
             PageWindow::named(&request, "offset", 1)?.paginate(failure),
         ),
@@ -51,7 +60,8 @@ pub(super) async fn page(request: PageRequest, call: Invocation) -> PageResult {
             (banner(Tone::Warn, "The end of this call was not recorded", "The node that had accepted it stopped."))
         }
         @if !view.builds.is_empty() { (section("Builds of this call", builds_table(&view.builds))) }
-        @for output in &view.output { (section(&output.name, output)) }
+        @for output in &view.output { (section_with(&output.name, link_to_all(output), output)) }
+        @if let Some([stdout, stderr]) = &view.live_output { (stdout.draw("stdout")) (stderr.draw("stderr")) }
         div.columns {
             (section("About", overview::about(&request, &call)))
             (section("Command", html! {
@@ -131,4 +141,32 @@ async fn output(request: &PageRequest, call: &Invocation) -> Vec<Excerpt> {
     }
     excerpts.sort_by_key(|excerpt| excerpt.first_error.is_none());
     excerpts
+}
+
+fn link_to_all(output: &Excerpt) -> Html {
+    html! { @if output.is_partial { div.row {
+        span { "The last " (OUTPUT_LINES) " lines" }
+        @if let Some(url) = &output.url { a href=(url) { "Whole output" } }
+    } } }
+}
+
+/// `None` unless the command runs, and the visitor may see its output.
+async fn live_output(request: &PageRequest, call: &Invocation) -> Option<[OutputTail; 2]> {
+    call.call_output.as_ref().filter(|_| call.is_running())?;
+    // The listed form of a call names neither its action nor its logs.
+    let found = OnceLock::new();
+    let is_own = |state: &OperationState| {
+        bbb_tracker::is_call(state)
+            && *state.invocation == *call.id()
+            && state.description.identity == call.summary.identity
+            && found.set(state.clone()).is_ok()
+    };
+    live::search(&request.site, is_own, 1).await;
+    let OperationState { key, stage, .. } = found.into_inner()?;
+    let Stage::Executing { worker, attempt_id: Some(attempt), .. } = stage else { return None };
+    let stores = request.visitor.stores(&key.instance).ok()?;
+    let secrets = Secrets::of(&request.site).with_action_secrets(&*stores.cas, key.action).await;
+    let [stdout, stderr] = bbb_tracker::log_names(&key.instance, &worker, attempt);
+    let read = |name| OutputTail::live(&*request.site.logs, name, &secrets);
+    Some(tokio::join!(read(&stdout), read(&stderr)).into())
 }

@@ -60,8 +60,7 @@ impl Core {
 
     /// Ends a call whose command may have started.
     pub(super) fn end_call(&mut self, now: Now, seq: OperationSeq, reason: &str) {
-        let why = format!("the call has no result, and is not repeated: {reason}");
-        self.end(now, seq, End::Failed(Failure::Unsatisfiable(why.into())));
+        self.end(now, seq, End::Failed(Failure::lost_call(reason)));
     }
 
     /// Ends an operation that is about to be queued, if it is a call that must not be. Returns

@@ -43,3 +43,24 @@ async fn a_call_gets_the_row_of_its_end_and_names_its_output_only_privately() {
         assert_eq!(facts, ["run", "sh", "-c 'exit 8'", "fix", "team"]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn another_node_ends_a_call_whether_or_not_the_first_does() {
+    for is_first_alive in [false, true] {
+        let bucket = Arc::new(InMemory::new());
+        let [first, second] = [(); 2].map(|()| Node::start(&bucket, None));
+        let call = begin(&first);
+        tokio::time::sleep(std::time::Duration::from_secs(20)).await;
+        let resumed = second.ingest.resume_call(ID.into(), "team".parse().unwrap(), None);
+        for call in [resumed].into_iter().chain(is_first_alive.then_some(call)) {
+            call.end(CallEnd::Exited(8), String::new(), &[]);
+        }
+        tokio::time::sleep(HOUR).await;
+        let build = second.build().await.unwrap();
+        assert!(build.complete && build.command == "sh", "{build:?}");
+        let rows = [&first, &second].map(|node| node.host.rows.lock().unwrap().clone()).concat();
+        let has_end =
+            |row: &AnyRow| matches!(row, AnyRow::Invocation(it) if it.exit_code == Some(8));
+        assert!(rows.iter().any(has_end), "{rows:?}");
+    }
+}

@@ -34,6 +34,8 @@ impl OperationOutcome {
                 }
                 Err(_) => Code::Internal,
             },
+            // No worker has been missing, which is what the next code means in a row.
+            End::Failed(failure) if failure.is_lost_call() => Code::Unavailable,
             End::Failed(Failure::Unsatisfiable(_)) => Code::FailedPrecondition,
             End::Failed(Failure::Attempts(_)) => Code::Internal,
             End::Failed(Failure::Cancelled(_)) => Code::Cancelled,
