@@ -18,6 +18,7 @@ FILES = {
     "BUILD": """
 load("@rules_shell//shell:sh_test.bzl", "sh_test")
 sh_test(name = "tells", srcs = ["tells.sh"])
+sh_test(name = "tells_here", srcs = ["tells.sh"], tags = ["manual", "no-remote"])
 sh_test(name = "prints", srcs = ["prints.sh"], tags = ["manual"])
 sh_test(name = "flakes", srcs = ["flakes.sh"])
 genrule(name = "fails", outs = ["never"], cmd = "echo error: remote saw $$API_TOKEN; false")

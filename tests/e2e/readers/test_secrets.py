@@ -79,12 +79,24 @@ def test_each_output_is_masked_also_if_it_was_up_to_date(site: Site, workspace: 
     for target, executes in [("//:group", True), ("//:pair", False)]:
         build = workspace.build("build", target, f"--action_env=API_TOKEN={MARK}-5", code=0)
         assert bool(site.sql(f"SELECT action FROM actions WHERE invocation = '{build}' AND target = '//:pair'")) == executes
-        for headers in (site.nodes[0].headers, site.guest(site.share(build))):
-            pages = crawl(site, headers, [f"/i/{build}/files"], f"/i/{build}/files")
-            assert not with_text(pages, MARK)
-            shown = [path for path in with_text(pages, "paired <redacted>") if path.endswith("b.txt")]
-            warned = with_text(pages, "can still contain a secret")
-            assert any("/raw" in path for path in shown) and set(shown) & set(warned) and f"/i/{build}/files" in warned, shown
+        readers = (site.nodes[0].headers, site.guest(site.share(build)))
+        pages, of_guest = (crawl(site, headers, [f"/i/{build}/files"], f"/i/{build}/files") for headers in readers)
+        assert not with_text(pages, MARK) and not with_text(of_guest, MARK)
+        shown = [path for path in with_text(pages, "paired <redacted>") if path.endswith("b.txt")]
+        warned = with_text(pages, "can still contain a secret")
+        assert any("/raw" in path for path in shown) and set(shown) & set(warned) and f"/i/{build}/files" in warned, shown
+        assert {path for path in shown if ".json" not in path} <= set(with_text(of_guest, "A share link leaves this output out"))
+
+
+def test_a_guest_gets_nothing_that_cannot_be_masked(site: Site, workspace: Workspace) -> None:
+    for target, note in [("//:tells_here", "leaves this output out"), ("//:tells", "leaves out archives")]:
+        build = workspace.build("test", target, "--zip_undeclared_test_outputs", code=3)
+        starts = [f"/i/{build}{page}" for page in ("", ".md", ".json", f"/test.json?label={target}", f"/log/target?label={target}")]
+        of_developer, of_guest = (crawl(site, it, starts, f"/i/{build}") for it in (site.nodes[0].headers, site.guest(site.share(build))))
+        archives = [path for path in of_developer if "/raw" in path and path.endswith(".zip")]
+        assert archives and all(of_developer[path].startswith("PK") and note in of_guest[path] for path in archives)
+        assert not with_text(of_guest, MARK)
+        assert (f"/i/{build}" in with_text(of_guest, "cannot connect with <redacted>")) == (target == "//:tells")
 
 
 def test_a_call_masks_its_secret_variables(site: Site, work: Path) -> None:

@@ -79,6 +79,11 @@ impl Visitor {
         }
     }
 
+    /// Whether the visitor has come by a share link.
+    pub(crate) fn is_guest(&self) -> bool {
+        self.caller.credential() == Credential::ShareLink
+    }
+
     pub(crate) fn is_administrator(&self) -> bool {
         self.gate.is_administrator(&self.caller)
     }

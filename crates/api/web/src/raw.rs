@@ -33,14 +33,20 @@ pub(crate) async fn blob(
     {
         start.extend_from_slice(&chunk);
     }
-    let is_text = download::is_log(name) || !start[..start.len().min(SNIFFED_BYTES)].contains(&0);
+    let is_text = is_text(name, &start);
     let chunks = stream::iter([Ok(Bytes::from(start))]).chain(rest).boxed();
     if is_text {
         return Ok(file(name, Body::from_stream(download::masked(chunks, name, secrets))));
     }
+    secrets.check_binary()?;
     let mut response = file(name, Body::from_stream(chunks));
     response.headers_mut().insert(CONTENT_LENGTH, digest.size_bytes().into());
     Ok(response)
+}
+
+/// Whether secrets can be masked in the file `name`, of which these are the first `bytes`.
+pub(crate) fn is_text(name: &str, bytes: &[u8]) -> bool {
+    download::is_log(name) || !bytes[..bytes.len().min(SNIFFED_BYTES)].contains(&0)
 }
 
 /// Plain text and raster images open in the browser; everything else is a download.

@@ -34,13 +34,20 @@ const UNRECORDED: &str = "The output appears in a moment, when the cluster has r
                           that names its secrets.";
 const NO_WRITER_YET: &str = "The action that names this file's secrets may not be recorded yet. \
                              The file appears some seconds after the build has ended.";
+const LEFT_OUT: &str = "A share link leaves this output out, because the cluster does not know \
+                        the secret variables of its command, and so cannot mask them.";
+const BINARY_LEFT_OUT: &str = "A share link leaves out archives and other binary files, because \
+                               the cluster cannot mask secrets in them.";
 
 /// The redaction rules for one command's output.
 #[derive(Clone, Default)]
 pub(crate) struct Secrets {
     rules: Arc<Redaction>,
-    /// Why some secrets are not known for now. No output is shown then.
+    /// Why some secrets are not known. No output is shown then.
     hidden_because: Option<&'static str>,
+    /// Whether the variables of a command have been read.
+    has_variables: bool,
+    is_for_guest: bool,
 }
 
 /// A test in one build.
@@ -69,7 +76,7 @@ impl<'a> TestRun<'a> {
 impl Secrets {
     /// The rules of the node.
     pub(crate) fn of(site: &Site) -> Self {
-        Self { rules: Arc::clone(&site.redaction), hidden_because: None }
+        Self { rules: Arc::clone(&site.redaction), ..Self::default() }
     }
 
     /// Adds the values of the action's secret environment variables, if the cache has its command.
@@ -108,7 +115,8 @@ impl Secrets {
     /// that is the test's latest action.
     pub(crate) async fn with_test(self, request: &PageRequest, test: &TestRun<'_>) -> Self {
         let Ok(mut rows) = rows_of_test(request, test).await else { return self.unreadable() };
-        if rows.iter().any(|row| row.invocation == test.build) {
+        let is_of_build = rows.iter().any(|row| row.invocation == test.build);
+        if is_of_build {
             rows.retain(|row| row.invocation == test.build);
         } else if test.expects_row {
             return self.unrecorded();
@@ -116,7 +124,27 @@ impl Secrets {
         let action = |row: ActionRow| {
             bbb_action_diff::action_digest(&row).map(|digest| (row.instance, digest))
         };
-        self.with_actions(request, rows.into_iter().filter_map(action).collect()).await
+        let all = self.with_actions(request, rows.into_iter().filter_map(action).collect()).await;
+        // An earlier run may have had other values.
+        Self { has_variables: all.has_variables && is_of_build, ..all }
+    }
+
+    /// Whether the variables of a command have been read. The caller knows if that command has
+    /// written the output.
+    pub(crate) const fn has_variables(&self) -> bool {
+        self.has_variables
+    }
+
+    /// Hides all output from the guest of a share link, unless it `is_writer_known`.
+    pub(crate) fn for_visitor(self, request: &PageRequest, is_writer_known: bool) -> Self {
+        let is_for_guest = request.visitor.is_guest();
+        let left_out = (is_for_guest && !is_writer_known).then_some(LEFT_OUT);
+        Self { hidden_because: self.hidden_because.or(left_out), is_for_guest, ..self }
+    }
+
+    /// Why a guest gets none of the output.
+    pub(crate) fn left_out(&self) -> Option<&'static str> {
+        self.hidden_because.filter(|why| *why == LEFT_OUT)
     }
 
     /// Hides all output, because the row of its action has not arrived.
@@ -143,13 +171,21 @@ impl Secrets {
     }
 
     fn with_variables(self, variables: &[(String, String)]) -> Self {
-        Self { rules: self.rules.with_variables(variables), ..self }
+        Self { rules: self.rules.with_variables(variables), has_variables: true, ..self }
     }
 
     /// Fails while no output may be shown.
     pub(crate) fn check(&self) -> Result<()> {
+        if let Some(why) = self.left_out() {
+            return Err(left_out(why));
+        }
         let hidden = |why| Error::new(StatusCode::SERVICE_UNAVAILABLE, "Not available yet", why);
         self.hidden_because.map_or(Ok(()), |why| Err(hidden(why)))
+    }
+
+    /// Fails if a file may not be shown without masking it.
+    pub(crate) fn check_binary(&self) -> Result<()> {
+        if self.is_for_guest { Err(left_out(BINARY_LEFT_OUT)) } else { Ok(()) }
     }
 
     /// The rules with the added values.
@@ -159,7 +195,7 @@ impl Secrets {
 
     /// Equal if the same values are masked.
     pub(crate) fn fingerprint(&self) -> u64 {
-        let masked = (self.rules.secrets.values(), self.hidden_because);
+        let masked = (self.rules.secrets.values(), self.hidden_because, self.is_for_guest);
         BuildHasherDefault::<DefaultHasher>::new().hash_one(masked)
     }
 
@@ -185,6 +221,10 @@ impl Secrets {
     pub(crate) fn screen(&self, output: &[u8]) -> Screen {
         ansi::parse(self.output(output).as_bytes())
     }
+}
+
+fn left_out(why: &'static str) -> Error {
+    Error::new(StatusCode::FORBIDDEN, "Not shared", why)
 }
 
 async fn read_variables(

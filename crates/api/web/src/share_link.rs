@@ -114,6 +114,10 @@ fn draw_share(request: &PageRequest, link: &ShareLink, chosen_days: u32) -> Page
                     "Until " (format::time(expires_ms)) ", this link opens the build with its log, "
                     "tests and files, without signing in. It opens nothing else, not even a later build with the same id."
                 }
+                p.muted {
+                    "It leaves out what the cluster cannot mask: archives and other binary files, and the "
+                    "logs and outputs of commands that only the client knows, such as a test that ran there."
+                }
                 (lifetimes.segmented("Valid for"))
             } @else {
                 p { "These pages need no sign-in. Anyone who can connect to the node can open this build and every other." }

@@ -147,10 +147,12 @@ pub(super) async fn requested(request: &PageRequest, build: &Invocation) -> Resu
 /// cluster recorded the `execution`.
 pub(super) async fn secrets(request: &PageRequest, execution: Option<&Action>) -> Secrets {
     let secrets = Secrets::of(&request.site);
-    match execution.map(|execution| (request.stores(&execution.instance), execution.digest)) {
+    let secrets = match execution.map(|it| (request.stores(&it.instance), it.digest)) {
         Some((Ok(stores), action)) => secrets.with_action_secrets(&*stores.cas, action).await,
         _ => secrets,
-    }
+    };
+    let is_writer_known = secrets.has_variables();
+    secrets.for_visitor(request, is_writer_known)
 }
 
 /// The first error of a file if its command `failed`, or else its last `lines` lines.
@@ -212,10 +214,14 @@ fn test_log_header(screen: &Screen) -> usize {
 pub(super) async fn report(
     visitor: &Visitor,
     attempt: Option<&TestAttempt>,
+    secrets: &Secrets,
     limit_bytes: u64,
 ) -> TestReport {
     let Some(file) = attempt.and_then(TestAttempt::xml) else { return TestReport::default() };
     let unread = |why| TestReport { error: Some(why), ..TestReport::default() };
+    if let Some(why) = secrets.left_out() {
+        return unread(why.to_owned());
+    }
     let xml = match read(visitor, file, limit_bytes).await {
         Ok(xml) => xml,
         Err(error) => return unread(error.sentence(file)),

@@ -167,7 +167,8 @@ impl<'a> FailureContext<'a> {
         }
         let mut output = self.excerpts(&files, &secrets).await;
         if let Some(copy) = console_error.and_then(|message| self.console_copy(message)) {
-            let is_unreadable = output.iter().all(|output| output.text.is_empty());
+            let is_unreadable =
+                secrets.left_out().is_some() || output.iter().all(|output| output.text.is_empty());
             let has_output = action.stdout.is_some() || action.stderr.is_some();
             // The console copy replaces blobs that cannot be read. It also wins if it masks a
             // secret: only the redaction of build events knew the client's environment.
@@ -205,7 +206,7 @@ impl<'a> FailureContext<'a> {
         };
         let (log, report, history) = tokio::join!(
             read_log,
-            attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
+            attachment::report(&request.visitor, attempt, &secrets, MAX_REPORT_BYTES),
             test_clues::headlines(request, build, test),
         );
         // The attempt's own row is not known, so a message is used only if all rows agree.

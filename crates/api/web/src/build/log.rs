@@ -78,6 +78,9 @@ pub(super) async fn file(request: PageRequest, build: Invocation) -> PageResult 
     let parse = async {
         match attachment::read_end(&request.visitor, &file, MAX_VIEWED_BYTES).await {
             Ok(bytes) => {
+                if !raw::is_text(&file.name, &bytes) {
+                    secrets.check_binary()?;
+                }
                 blocking(move || secrets.screen(excerpt::whole_lines(&bytes, size_bytes))).await
             }
             Err(UnreadableFile::Fault(fault)) => Err(fault.into()),

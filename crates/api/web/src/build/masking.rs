@@ -31,7 +31,7 @@ const MAX_SEARCHED_ROWS: usize = 500;
 pub(super) fn limits_note() -> Html {
     html! { p.muted {
         "A file can still contain a secret. The value of a secret variable is masked only in text, "
-        "and only if the cluster finds the action that had it."
+        "and only if the cluster finds the action that had it. A share link leaves the other files out."
     } }
 }
 
@@ -52,7 +52,9 @@ pub(super) async fn of_test(request: &PageRequest, build: &Invocation, test: &Te
         // The rows under its id may be those of an earlier build.
         return secrets.unrecorded();
     }
-    secrets.with_test(request, &run).await
+    let secrets = secrets.with_test(request, &run).await;
+    let is_writer_known = secrets.has_variables();
+    secrets.for_visitor(request, is_writer_known)
 }
 
 /// What to mask in the output of a call. For another build, these are the rules of the node.
@@ -84,6 +86,7 @@ pub(super) async fn of_file(
     let writer = failed
         .iter()
         .find(|action| action.stdout.iter().chain(&action.stderr).any(|stream| *stream == file));
+    let mut writers = Vec::new();
     if build.summary.actions.failed > 0 || test.is_none() {
         let blob = file.blob().map(|(_, digest)| digest);
         let is_writer = |row: &Action| {
@@ -91,6 +94,17 @@ pub(super) async fn of_file(
                 || row.logs.iter().any(|(_, log)| Some(*log) == blob)
         };
         let actions = build.actions(&request.site).await?;
+        let has_written = |row: &&Action| {
+            row.logs.iter().any(|(_, log)| Some(*log) == blob)
+                || below_root(&row.output) == file.name
+        };
+        writers.extend(
+            actions
+                .all
+                .iter()
+                .filter(has_written)
+                .map(|row| (row.instance.to_string(), row.digest)),
+        );
         let mut rows =
             Vec::from_iter(actions.all.iter().filter(|row| row.failed || is_writer(row)));
         rows.sort_by_key(|row| (!is_writer(row), !row.failed));
@@ -102,8 +116,13 @@ pub(super) async fn of_file(
     if let Some(targets) = blocking(move || targets_with(&events, &wanted)).await? {
         secrets = with_writers(secrets, request, build, &file, &targets).await?;
     }
+    let copy = console_copy(request, build, &file).await?;
+    if test.is_none() && request.visitor.is_guest() {
+        let of_writers = Secrets::of(&request.site).with_actions(request, writers).await;
+        secrets = secrets.for_visitor(request, copy.is_some() || of_writers.has_variables());
+    }
     secrets.check()?;
-    Ok((console_copy(request, build, &file).await?.unwrap_or(file), secrets))
+    Ok((copy.unwrap_or(file), secrets))
 }
 
 /// The labels of the targets that list `file` and may have written it. `None` if it is no output.

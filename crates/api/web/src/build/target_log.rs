@@ -89,7 +89,9 @@ async fn of_call(request: &PageRequest, call: &Invocation) -> PageResult {
 
 async fn respond(request: &PageRequest, mut logs: Vec<Log>) -> PageResult {
     if let Some(hidden) = logs.iter().find_map(|log| log.secrets.check().err()) {
-        return Ok((StatusCode::ACCEPTED, hidden.detail).into_response());
+        let is_final = hidden.status == StatusCode::FORBIDDEN;
+        let status = if is_final { hidden.status } else { StatusCode::ACCEPTED };
+        return Ok((status, hidden.detail).into_response());
     }
     let has_titles = logs.len() > 1;
     let left_out = logs.split_off(logs.len().min(MAX_LOGS)).len();
@@ -173,7 +175,10 @@ async fn of_actions(request: &PageRequest, build: &Invocation, label: &str) -> R
         }
     }
     for log in logs.iter_mut().take(MAX_LOGS) {
-        if let Some(copy) = masking::console_copy(request, build, &log.file).await? {
+        let copy = masking::console_copy(request, build, &log.file).await?;
+        let is_writer_known = copy.is_some() || log.secrets.has_variables();
+        log.secrets = log.secrets.clone().for_visitor(request, is_writer_known);
+        if let Some(copy) = copy {
             log.file = copy;
         }
     }
@@ -184,8 +189,8 @@ async fn of_actions(request: &PageRequest, build: &Invocation, label: &str) -> R
     Ok(logs)
 }
 
-/// An action's stdout and stderr, unless they are empty. Its row names them only if its result is
-/// not in the cache.
+/// An action's stdout and stderr, unless they are empty. If its row does not name them, the cached
+/// result does.
 async fn streams(request: &PageRequest, row: &ActionRow) -> Result<Vec<File>> {
     let Some(action) = bbb_action_diff::action_digest(row) else { return Ok(Vec::new()) };
     let mut digests = [&row.stdout, &row.stderr]

@@ -76,7 +76,7 @@ pub(super) async fn page(request: PageRequest, build: Invocation) -> PageResult 
     let (mut in_progress, log, report, history) = tokio::join!(
         progress::of_tests(&request.site, &build),
         read_log,
-        attachment::report(&request.visitor, attempt, MAX_REPORT_BYTES),
+        attachment::report(&request.visitor, attempt, &secrets, MAX_REPORT_BYTES),
         test_clues::headlines(&request, &build, test),
     );
     in_progress.retain(|action| action.target == test.label);
