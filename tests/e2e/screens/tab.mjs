@@ -13,7 +13,8 @@ const page = await newTab(browser);
 function lostCells() {
   const isLost = (cell) => {
     const heading = cell.closest("table").rows[0].cells[cell.cellIndex];
-    const isNamed = cell.cellIndex === 0 || heading.checkVisibility() || getComputedStyle(cell, "::before").content.includes(heading.textContent);
+    const needsNoName = cell.cellIndex === 0 || cell.querySelector("button");
+    const isNamed = needsNoName || heading.checkVisibility() || getComputedStyle(cell, "::before").content.includes(heading.textContent);
     return !cell.checkVisibility() || cell.getBoundingClientRect().right > innerWidth || !isNamed;
   };
   const cells = [...document.querySelectorAll(".table[role=group] td")].filter((cell) => cell.textContent.trim() && !cell.closest("details"));
@@ -38,6 +39,9 @@ const steps = {
   texts: async (selector) => (await page.locator(selector).allInnerTexts()).map((text) => text.replace(/\s+/g, " ").trim()),
   links: (selector) => page.locator(selector).evaluateAll((links) => links.map((link) => link.getAttribute("href"))),
   focus: (selector) => page.locator(selector).first().focus(),
+  click: (selector) => page.locator(selector).first().click(),
+  select: (selector) => page.locator(selector).first().selectText(),
+  unselect: () => page.evaluate(() => getSelection().removeAllRanges()),
   focused: () => page.evaluate(() => document.activeElement.getAttribute("href") ?? document.activeElement.ariaLabel),
   async inspect(file) {
     const problems = [];

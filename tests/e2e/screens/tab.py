@@ -45,6 +45,16 @@ class Tab:
     async def focus(self, selector: str) -> None:
         await self._step("focus", selector)
 
+    async def click(self, selector: str) -> None:
+        await self._step("click", selector)
+
+    async def select(self, selector: str) -> None:
+        """Selects the text of an element."""
+        await self._step("select", selector)
+
+    async def unselect(self) -> None:
+        await self._step("unselect")
+
     async def focused(self) -> str:
         """The address of the link that has the focus, or else the label of the element."""
         [name] = await self._step("focused")
@@ -68,7 +78,8 @@ class Tab:
 
     async def inspect(self, name: str) -> None:
         """Takes screenshots, wide and narrow, light and dark. The page must be accessible, and show all cells at both widths."""
-        assert await self._step("inspect", str(self._folder / name)) == []
+        problems = await self._step("inspect", str(self._folder / name))
+        assert not problems, problems
 
     async def _step(self, *words: str) -> list[str]:
         assert self._process.stdin and self._process.stdout

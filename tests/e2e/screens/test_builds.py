@@ -21,6 +21,7 @@ TARGETS = """
 step(name = "a_user", command = "echo", deps = [":broken"])
 step(name = "z_user", command = "echo", deps = [":broken"])
 [script_test(name = it, script = '[ -z "$CRASH" ] || kill -SEGV $$') for it in ["crash_test", "new_test"]]
+script_test(name = "random_test", script = "echo drew $(od -An -N8 -tx8 /dev/urandom)")
 script_test(name = "retried_test", script = '''
 if [ -e "$GATES/second" ]; then until [ -e "$GATES/end" ]; do sleep 0.1; done; exit; fi
 until [ -e "$GATES/second" ]; do sleep 0.1; done
@@ -67,7 +68,7 @@ async def test_failures_are_blamed_on_their_targets(site: Site) -> None:
     await tab.follow("a:text-is('Compare')")
     await tab.submit("Id or link of a build", passed[:8])
     await tab.shows("^Newly failing 2 .* //:crash_test Passed Failed //:new_test absent Failed$", "section:has(h2:text('Newly failing'))")
-    await tab.shows("^//:crash_test and 1 other target fail in the second build, and did not in the first", ".conclusions")
+    await tab.shows("^//:crash_test and 1 other target fail in the second build, and passed or had no result in the first", ".conclusions")
     await tab.inspect("comparison")
 
     [action, *_] = (await site.json(f"/i/{crashed}/actions.json"))["actions"]["items"]

@@ -76,6 +76,8 @@ async def test_calls_in_progress_are_counted_linked_and_keep_the_focus(site: Sit
         for number, call in enumerate(calls):
             (gates / str(number)).touch()
             assert (await call.end()).code == 0
+    await tab.shows("^The default pool kept calls waiting for more than 1 s", ".conclusions", reopen="/capacity?wait=1s")
+    await tab.inspect("capacity")
 
 
 async def test_ended_calls_have_their_verdicts_and_are_no_actions(site: Site) -> None:
@@ -92,15 +94,16 @@ async def test_ended_calls_have_their_verdicts_and_are_no_actions(site: Site) ->
     assert "all is well" not in " ".join(await tab.texts(".failure")), "the output is the caller's"
     await tab.inspect("call")
     assert (await site.command("report", failed[:8])).startswith("## Failed")
-    await tab.shows("Builds, last hour 2 1 failed .* of 0 actions", ".figures", reopen="/")
+    await tab.shows("Calls, last hour 2 Builds, last hour 0 0 failed .* of 0 actions", ".figures", reopen="/")
     hour = (await site.json("/status.json"))["last_hour"]
-    assert (hour["builds"], hour["cache_misses"], hour["executed"]) == (2, 0, 0)
+    assert (hour["builds"], hour["calls"], hour["cache_misses"], hour["executed"]) == (0, 2, 0, 0)
     assert [(await node.cluster_page())["action_cache"]["misses"] for node in site.nodes] == [0, 0]
 
     await tab.open("/i")
     await tab.inspect("builds")
     assert re.match("run -- echo all is well .*token:pr/7 topic ", (await tab.rows("Builds"))[0])
-    for label, value in [("Identity", "token:pr/7"), ("Branch", "topic"), ("Command", "echo all"), ("Command", "run -- echo")]:
+    filters = {"Identity": ["token:pr/7", "pr/7", "7"], "User": ["pr/7"], "Branch": ["topic"], "Command": ["echo all", "run -- echo"]}
+    for label, value in [(label, value) for label, values in filters.items() for value in values]:
         await tab.open("/i")
         await tab.submit(label, value)
         assert await tab.links("td.main > a") == [f"/i/{failed}"], label
@@ -129,21 +132,45 @@ async def test_a_call_that_timed_out_has_the_exit_code_of_run_and_its_time_in_th
     await site.tab.shows("interrupted at its timeout.* Exit code 124 · TIMEOUT", reopen=f"/i/{call}")
 
     async def has_the_time() -> bool:
-        return bool(re.search(r"token:ci/main: 1 build, calls ran for \d", await site.command("status")))
+        return bool(re.search(r"token:ci/main: 1 call, calls ran for \d", await site.command("status")))
 
     await wait_until("the status has the call's identity and time", has_the_time, 30)
     [user] = (await site.json("/status.json"))["last_hour"]["users"]
     assert user["call_us"] == (await site.json("/cost.json"))["total"]["call_us"] >= 2 * 10**6
+    assert [it["name"] for it in (await site.json("/cost.json?by=user"))["groups"] if it["call_us"]] == ["token:ci/main"]
+
+
+async def test_a_call_shows_its_output_while_it_runs_and_all_of_it_afterwards(site: Site, gates: Path) -> None:
+    tab, checkout = site.tab, await site.checkout("dev/ann")
+    await tab.open("/i?command=run")
+    checkout.environment["SECRET"] = "hunter2-hunter2"
+    with checkout.started("--secret=SECRET", "sh", "-c", f"seq 100; echo $SECRET; until [ -e {gates}/end ]; do sleep 0.1; done") as call:
+        await call.line()
+        await tab.shows("run -- sh", '[aria-label="Builds"]')
+        [path] = await tab.links("td.main > a")
+        await tab.open(path)
+        await tab.shows("^Running", ".heading .meta")
+        assert await tab.texts("h2:text('stdout')") == [], "the output is the caller's"
+        await tab.sign_in(checkout.environment["BBB_TOKEN"])
+        await tab.open(path)
+        await tab.shows(r"stdout 1 2 3 .* 100 \*\*\* ")
+        await tab.inspect("running-call")
+        (gates / "end").touch()
+        assert (await call.end()).code == 0
+    await tab.shows("stdout The last 25 lines Whole output 77 78 ")
+    await tab.inspect("ended-call")
+    await tab.follow("a:text('Whole output')")
+    await tab.shows(r"\b1 .*\b2 .*\b100\b")
 
 
 @pytest.mark.tools("bazel")
-async def test_a_call_and_its_bazel_are_one_build(site: Site, gates: Path) -> None:
+async def test_a_call_is_not_counted_as_a_build_but_its_bazel_is(site: Site, gates: Path) -> None:
     show_bazel(gates)
     files = {"MODULE.bazel": "", ".gitignore": "/bazel-*\n", "BUILD": 'genrule(name = "a", outs = ["a.txt"], cmd = "echo >$@")\n'}
     checkout = await site.checkout("dev/ann", files)
     call = id_of(await checkout.shell(f"{gates}/bin/bazel build //:a; exit 1", code=1))
     await site.tab.shows(f"build //:a Started by the call {call[:8]}", reopen="/")
-    await site.tab.shows("Builds, last hour 1 1 failed .* of 1 action", ".figures")
+    await site.tab.shows("Calls, last hour 1 Builds, last hour 1 0 failed .* of 1 action", ".figures")
     await site.tab.inspect("overview")
     hour = (await site.json("/status.json"))["last_hour"]
     assert (hour["builds"], hour["cache_misses"], [it["builds"] for it in hour["users"]]) == (1, 1, [1])

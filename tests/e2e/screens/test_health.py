@@ -1,5 +1,7 @@
 """The overview blames a node only for its own problems, and names a lost one at once."""
 
+import re
+
 import pytest
 
 from lab.call_pages import page
@@ -27,7 +29,13 @@ async def test_an_expired_token_says_nothing_about_the_nodes(site: Site) -> None
 
 @pytest.mark.warns("NODE_IS_LOST")
 async def test_a_lost_node_is_named_as_soon_as_the_status_names_it(site: Site) -> None:
+    assert re.search(r"\nNodes +NAME +ROLE .*\n +n0 +leader +1 +\S+ +ok +-\n +n1 +member +1 ", await site.command("status"))
+    await site.tab.select("h1")
+    await site.tab.shows("paused while text is selected", "#connection")
     site.nodes[0].kill()
+    await site.tab.unselect()
+    await site.tab.shows("has lost n0", ".conclusions")
+    await site.tab.shows("^$", "#connection")
 
     async def is_lost() -> bool:
         return b"n0 was lost" in (await site.nodes[1].get("/status"))[1]
@@ -38,3 +46,9 @@ async def test_a_lost_node_is_named_as_soon_as_the_status_names_it(site: Site) -
         assert "the cluster has lost n0" in " ".join(await site.tab.texts(".conclusions"))
     assert "Add more nodes" not in await site.tab.texts("summary")
     await site.tab.inspect("overview")
+    assert re.search(r"\n +n1 +leader .*\n +n0 +- +- +- +lost +-\n", await site.command("status"))
+    assert (await site.tab.rows("Nodes"))[0].startswith("n0 Lost")
+    await site.tab.follow('a[href="/nodes/n0"]')
+    await site.tab.shows("^Lost", ".heading .meta")
+    await site.tab.inspect("lost-node")
+    await site.tab.shows("Start the machine or its service, and read its log. This machine does not answer")

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bbb_html::{Filters, Nav, Page, command, empty, format, paging};
 use bbb_row_index::{BuildFilter, FilterValues};
-use bbb_rows::{BuildStatus, Timestamp};
+use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
 use chrono::{NaiveDate, NaiveTime};
 use maud::html;
 use serde::Serialize;
@@ -31,7 +31,7 @@ const FIELDS: [(&str, &str); 6] = [
     ("command", "Command"),
 ];
 /// Filters that links set. They have a field only while they are in use.
-const LINKED_FIELDS: [(&str, &str); 9] = [
+const LINKED_FIELDS: [(&str, &str); 12] = [
     ("q", "Contains"),
     ("pattern", "Pattern"),
     ("repo", "Repository"),
@@ -41,8 +41,12 @@ const LINKED_FIELDS: [(&str, &str); 9] = [
     ("day", "Day (UTC)"),
     ("from", "From (UTC)"),
     ("to", "To (UTC)"),
+    ("finished_from", "Finished from (UTC)"),
+    ("finished_to", "Finished to (UTC)"),
+    ("minutes", "Last minutes"),
 ];
 const ROLES: [(&str, &str); 3] = [("", "Any"), ("ci", "CI"), ("local", "Local")];
+const KINDS: [(&str, &str); 3] = [("", "Any"), ("build", "Builds"), ("call", "Calls")];
 
 #[derive(Serialize)]
 struct BuildListView {
@@ -60,6 +64,9 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
     let text = |name| url.get(name).map(str::to_owned);
     let day = |name| url.get(name).map(|text| start_of_day(name, text)).transpose();
     let last_day = [day("day")?, day("to")?].into_iter().flatten().min();
+    let finished = [day("finished_from")?, day("finished_to")?];
+    let recent = url.get("minutes").map(minutes_ago).transpose()?;
+    let is_call = url.get("kind").map(is_call).transpose()?;
     Ok(BuildFilter {
         user: text("user"),
         identity: text("identity"),
@@ -72,13 +79,17 @@ pub(crate) fn filter(url: &bbb_html::Url) -> Result<BuildFilter> {
         pattern: text("pattern"),
         in_ci: url.get("role").map(is_ci).transpose()?,
         group: text("group"),
-        tool: text("tool"),
-        without_calls: false,
+        tool: if is_call == Some(true) { Some(CALL_TOOL.to_owned()) } else { text("tool") },
+        without_calls: is_call == Some(false),
         text: text("q"),
         id_prefix: text("id"),
         status: url.get("status").map(status).transpose()?,
-        since: day("day")?.max(day("from")?),
+        since: day("day")?.max(day("from")?).max(recent),
         until: last_day.map(|start| Timestamp(start.0 + DAY_US)),
+        finished: (finished != [None, None]).then(|| {
+            let end = finished[1].map_or(i64::MAX, |start| start.0 + DAY_US);
+            finished[0].unwrap_or_default()..Timestamp(end)
+        }),
     })
 }
 
@@ -108,7 +119,7 @@ async fn filter_values(request: &PageRequest) -> Result<Arc<FilterValues>> {
 fn draw(request: &PageRequest, history: &BuildListView, values: &FilterValues) -> Page {
     let url = &request.url;
     let is_unfiltered = !url.to_string().contains('?');
-    let page = Page::new(Nav::Builds, "Builds").live(is_unfiltered);
+    let page = Page::new(Nav::Builds, "Builds").live(url.get("cursor").is_none());
     if history.builds.is_empty() && is_unfiltered {
         return page.body(empty(
             "No builds yet",
@@ -121,22 +132,25 @@ fn draw(request: &PageRequest, history: &BuildListView, values: &FilterValues) -
     let mut outcomes = vec![("", "Any")];
     outcomes
         .extend(BuildStatus::ALL.iter().map(|&status| (status.as_str(), build_status(status).1)));
-    let mut filters =
-        Filters::new(url).select("status", "Outcome", &outcomes).select("role", "Role", &ROLES);
+    let mut filters = Filters::new(url)
+        .select("status", "Outcome", &outcomes)
+        .select("role", "Role", &ROLES)
+        .select("kind", "Kind", &KINDS);
     let linked = LINKED_FIELDS.into_iter().filter(|(name, _)| url.get(name).is_some());
     for (name, label) in FIELDS.into_iter().chain(linked) {
         filters = filters.suggest(name, label, values.of(name));
     }
     let nothing = empty(
         "No builds match",
-        "Users, identities and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
+        "Users and branches must be complete. A commit may be shortened, and a target's name will do if no other has it.",
     );
     let next = history.next.as_ref().map(|cursor| url.with("cursor", cursor));
-    page.body(filters).body(builds_table(&history.builds).or(nothing)).body(paging(
-        &format::plural(history.builds.len() as u64, "build"),
-        None,
-        next,
-    ))
+    let calls = history.builds.iter().filter(|entry| entry.is_call()).count();
+    let counts = [(history.builds.len() - calls, "build"), (calls, "call")].into_iter();
+    let counts = counts.filter(|(count, _)| *count > 0);
+    let counts = Vec::from_iter(counts.map(|(count, noun)| format::plural(count as u64, noun)));
+    let table = builds_table(&history.builds).or(nothing);
+    page.body(filters).body(table).body(paging(&counts.join(" and "), None, next))
 }
 
 fn status(typed: &str) -> Result<BuildStatus> {
@@ -153,6 +167,20 @@ fn is_ci(role: &str) -> Result<bool> {
         "local" => Ok(false),
         _ => Err(Error::bad_request(format!("role={role} is neither ci nor local."))),
     }
+}
+
+fn is_call(kind: &str) -> Result<bool> {
+    match kind.to_ascii_lowercase().as_str() {
+        "call" => Ok(true),
+        "build" => Ok(false),
+        _ => Err(Error::bad_request(format!("kind={kind} is neither build nor call."))),
+    }
+}
+
+fn minutes_ago(text: &str) -> Result<Timestamp> {
+    let refuse = |_| Error::bad_request(format!("minutes={text} is not a whole number."));
+    let minutes: u32 = text.trim().parse().map_err(refuse)?;
+    Ok(Timestamp(Timestamp::now().0 - i64::from(minutes) * 60_000_000))
 }
 
 fn start_of_day(name: &str, text: &str) -> Result<Timestamp> {

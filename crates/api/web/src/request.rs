@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Redirect, Response};
-use bbb_access::{Identities, cookies};
+use bbb_access::{Credential, Identities, cookies};
 use bbb_html::{AccessLevel, LayoutContext, Page, Theme, Url, banner};
 use bbb_row_index::RowIndex;
 use bbb_rows::InstanceSet;
@@ -169,6 +169,8 @@ impl PageRequest {
     fn document(&self, page: &Page, has_json: bool) -> Response {
         let served_by =
             format!("Served by {} · version {}", self.site.node_name, self.site.version);
+        let is_signed_in = self.access_level != AccessLevel::SharedBuildOnly
+            && self.visitor.caller.credential() != Credential::None;
         let frame = LayoutContext {
             url: &self.url,
             theme: cookies(&self.headers, THEME_COOKIE)
@@ -176,6 +178,7 @@ impl PageRequest {
                 .map(Theme::named)
                 .unwrap_or_default(),
             access_level: self.access_level,
+            identity: if is_signed_in { self.visitor.caller.name() } else { "" },
             banners: html! { @if self.access_level != AccessLevel::SharedBuildOnly { @for notice in self.site.notices() {
                 // A restricted visitor gets only the title, because the details are about the whole
                 // cluster.

@@ -155,7 +155,11 @@ async fn sign_in(request: PageRequest) -> PageResult {
         }
         Err(bbb_access::Error::Invalid(why)) => {
             gate.audit().record_refusal(caller, Rights::NONE, "", &format!("/login: {why}"));
-            Ok(sign_in_form(&request, &next, Some("That value is not correct")))
+            // Only the holder of a token learns what has become of it.
+            let is_token = request.identities().is_ok() && typed.contains("bbb_");
+            let problem =
+                if is_token { &format!("Refused: {why}") } else { "That value is not correct" };
+            Ok(sign_in_form(&request, &next, Some(problem)))
         }
         Err(fault) => Err(fault.into()),
     }

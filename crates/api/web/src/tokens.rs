@@ -2,7 +2,7 @@
 //! sessions.
 
 use axum::response::IntoResponse as _;
-use bbb_access::{ListedToken, TokenHash, TokenKind, new_token};
+use bbb_access::{Identities, ListedToken, TokenHash, TokenKind, new_token};
 use bbb_html::{Column, Nav, Page, Table, Tone, Url, banner, command, empty, format, section};
 use futures::future::BoxFuture;
 use http::{Method, StatusCode};
@@ -86,7 +86,7 @@ async fn list(request: PageRequest) -> PageResult {
         Page::new(Nav::None, "Tokens")
             .body(html! { @if let Some(id) = chosen { (confirmation(id, &view.tokens)) } })
             .body(table(&view.tokens, request.now * 1000).or(none))
-            .body(section("Invite a person or a CI job", draw_form(&form)))
+            .body(section("Invite a person or a CI job", draw_form(&request, &form)))
     })
 }
 
@@ -98,11 +98,10 @@ fn likely_server(request: &PageRequest) -> String {
     {
         return format!("grpc://{}", site.endpoint.address);
     }
-    if !request.site.endpoint.shares_port {
+    if !site.endpoint.shares_port {
         return connect::grpc_url(request);
     }
-    let is_tls = request.site.access.base_url(&request.host).starts_with("https:");
-    format!("{}://{}", if is_tls { "grpcs" } else { "grpc" }, request.host)
+    format!("{}://{}", if site.access.tls { "grpcs" } else { "grpc" }, request.host)
 }
 
 async fn create(request: PageRequest) -> PageResult {
@@ -122,7 +121,7 @@ async fn create(request: PageRequest) -> PageResult {
     form.problem = Some(format!("Cause: {why}."));
     let page = Page::new(Nav::None, "Invite a person or a CI job")
         .crumb("Tokens", &Url::new("/tokens"))
-        .body(html! { div { (draw_form(&form)) } });
+        .body(html! { div { (draw_form(&request, &form)) } });
     Ok((status, request.html(&page)).into_response())
 }
 
@@ -163,6 +162,10 @@ fn draw_token(request: &PageRequest, form: &TokenForm, token: &str) -> Page {
         Some(Invited::WithCa(text)) => {
             invitation(&text, html! { "It also holds the CA of the nodes' certificate." })
         }
+        Some(Invited::ForPublicCa(text)) if !request.site.access.tls => invitation(
+            &text,
+            html! { "This node has no TLS, so that address works only if a proxy with TLS has it." },
+        ),
         Some(Invited::ForPublicCa(text)) => invitation(
             &text,
             html! {
@@ -252,12 +255,16 @@ fn new_form_id(request: &PageRequest) -> String {
     format!("{}-{}", request.now, TokenHash::of(&new_token()))
 }
 
-fn draw_form(form: &TokenForm) -> Html {
+fn draw_form(request: &PageRequest, form: &TokenForm) -> Html {
+    let patterns = request.identities().map(Identities::token_patterns).unwrap_or_default();
     html! {
         form.stack.narrow method="post" action="/tokens" autocomplete="off" {
             @if let Some(problem) = &form.problem { (banner(Tone::Bad, "There is no invitation", problem)) }
             input type="hidden" name="form" value=(form.id);
-            label { span { "Name, for which the policy has a rule" } input name="name" value=(form.name) required; }
+            label {
+                span { "Name, for which the policy has a rule" @if !patterns.is_empty() { ": " (patterns.join(", ")) } }
+                input name="name" value=(form.name) required;
+            }
             label { span { "Expires in, such as 90d; empty for never" } input name="expires_in" value=(form.expires_in); }
             label { span { "Address at which build tools reach the cluster" } input name="server" value=(form.server) required; }
             button.primary { "Make the invitation" }

@@ -95,7 +95,8 @@ impl AuthenticatedWorker {
         }
         let bytes: usize =
             requested.platform.iter().map(|(name, value)| 8 + name.len() + value.len()).sum();
-        if bytes + requested.tools.len() + requested.sandbox_flags.len() > MAX_OFFER_BYTES {
+        let texts = [&requested.tools, &requested.sandbox_flags, &requested.version];
+        if bytes + texts.map(String::len).iter().sum::<usize>() > MAX_OFFER_BYTES {
             return Err(Status::invalid_argument(format!(
                 "--platform has more than {MAX_OFFER_BYTES} bytes"
             )));

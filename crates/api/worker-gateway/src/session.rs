@@ -97,7 +97,7 @@ impl Session {
         }
         let requested = required("offer", hello.offer).map_err(malformed)?;
         check_release(&hello.version)?;
-        let mut offer = worker.offer(requested)?;
+        let mut offer = worker.offer(WorkerOffer { version: hello.version, ..requested })?;
         // `WRONG_DEFAULT_IMAGE` keeps away the actions that need the default image. A command that
         // has started already has its image, so it is checked without that mark.
         let platform_for_started = offer.platform.clone();

@@ -116,7 +116,10 @@ async function refresh(main) {
   if (assetsOf(page) > assetsOf(document)) location.reload();
   localizeTimes(page);
   const scrolledBack = followed().filter((box) => !isAtEnd(box));
+  const sections = [...main.querySelectorAll("details[id]")].map(({ id, open }) => ({ id, open }));
   keepingFocus(main, () => patch(main, page.querySelector("main")));
+  // A section that has moved is a new element.
+  for (const { id, open } of sections) document.getElementById(id)?.toggleAttribute("open", open);
   followed().filter((box) => !scrolledBack.includes(box)).forEach(scrollToEnd);
   document.title = page.title;
   document.dispatchEvent(new Event("refreshed"));
@@ -129,7 +132,11 @@ async function refreshWhileLive(main) {
   let pause = REFRESH_MS;
   while ("live" in main.dataset) {
     await new Promise((resolve) => setTimeout(resolve, Math.min(pause, MAX_REFRESH_MS)));
-    if (document.hidden || !getSelection().isCollapsed) continue;
+    if (document.hidden) continue;
+    if (!getSelection().isCollapsed) {
+      notice.textContent = "Updates are paused while text is selected.";
+      continue;
+    }
     const started = performance.now();
     try {
       const changed = await refresh(main);

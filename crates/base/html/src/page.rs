@@ -101,6 +101,8 @@ pub struct LayoutContext<'a> {
     pub theme: Theme,
     /// Decides whether the navigation and the sign-out button appear.
     pub access_level: AccessLevel,
+    /// The visitor's identity; empty if there is none.
+    pub identity: &'a str,
     /// Banners that concern every page.
     pub banners: Html,
     /// The answering node and its version.
@@ -264,6 +266,7 @@ fn footer(layout: &LayoutContext<'_>) -> Html {
             span { (layout.served_by) }
             span #connection role="status" {}
             @if layout.has_json { a href=(layout.url.json()) { "JSON" } }
+            @if !layout.identity.is_empty() { span { "Signed in as " (clip(layout.identity, MAX_TITLE_CHARS)) } }
             @if matches!(layout.access_level, AccessLevel::SignedIn | AccessLevel::Restricted { is_signed_in: true }) {
                 form method="post" action="/logout" { button.plain { "Sign out" } }
             }

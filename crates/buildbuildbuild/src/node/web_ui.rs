@@ -1,7 +1,7 @@
 //! Starts the web UI (`bbb-web`), on the node's port or on `--pages_listen`, and supplies it with
 //! the node's stores, members and health findings.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc};
 
 use anyhow::Context as _;
 use axum::Router;
@@ -9,10 +9,7 @@ use bbb_access::Gate;
 use bbb_bucket::Bucket;
 use bbb_flags::{Settings, WebUiMode};
 use bbb_grpc::Services;
-use bbb_health::{
-    NodeHealth,
-    kinds::{MACHINE_MISSING, Severity},
-};
+use bbb_health::{NodeHealth, kinds::Severity};
 use bbb_lifecycle::TaskGroup;
 use bbb_membership::{MemberLoad, MemberProperties};
 use bbb_port::{ClientTls, Port};
@@ -30,8 +27,6 @@ use crate::{
 
 /// The flow-control windows of `--pages_listen`, which allow 128 connections.
 const WINDOW_BYTES: u64 = 16 << 20;
-/// The finding `machine_missing` waits for a restart. It has begun this long after a node's loss.
-const FINDING_BEGINS_WITHIN: Duration = Duration::from_mins(1);
 
 /// Starts the web UI. Returns its router if it shares the node's port, whose address is `bound`.
 ///
@@ -174,17 +169,7 @@ impl ClusterStatusSource for ClusterState {
     }
 
     fn lost_machines(&self) -> Vec<String> {
-        let Members::Cluster(cluster) = &self.members else { return Vec::new() };
-        let findings = self.health.findings().into_iter();
-        let missing = findings.filter(|finding| finding.kind.id == MACHINE_MISSING.id);
-        let mut lost = BTreeSet::from_iter(missing.flat_map(|finding| finding.nodes));
-        let view = cluster.view_for_loads();
-        let recent = view.departures().iter().filter(|gone| {
-            !gone.was_expected && gone.at.elapsed().is_ok_and(|age| age < FINDING_BEGINS_WITHIN)
-        });
-        lost.extend(recent.map(|gone| gone.id.name.to_string()));
-        lost.retain(|name| view.members().iter().all(|member| *member.id.name != **name));
-        lost.into_iter().collect()
+        self.health.lost_machines().into_iter().collect()
     }
 
     fn findings(&self) -> Vec<Finding> {

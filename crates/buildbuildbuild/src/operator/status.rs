@@ -1,12 +1,9 @@
 //! The routes `/status` and `/status.json`, which the subcommand `status` prints: the cluster's
 //! health, its current work, and the action latency, users and hit rate of the last hour.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+mod machines;
+
+use std::{cmp::Reverse, collections::HashMap, sync::Arc, time::Duration};
 
 use axum::{extract::State, http::header, response::IntoResponse};
 use bbb_client::VERSION;
@@ -29,6 +26,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The most lines of a list.
 const MAX_LISTED: usize = 5;
 const MAX_NAME_CHARS: usize = 60;
+/// A shorter mean of a phase gets no advice.
+const NOTABLE_PHASE_US: u64 = 1_000_000;
 
 /// What both routes show.
 struct StatusData {
@@ -64,6 +63,7 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
     let StatusData { state, findings, last_hour, scheduler_snapshot, .. } =
         StatusData::of(&node).await;
     let runners = scheduler_snapshot.as_ref().ok().map(RunnerSummary::all);
+    let machines = machines::list(&node, &findings, scheduler_snapshot.as_ref().ok());
     let work = scheduler_snapshot.ok().map(|snapshot| {
         let work = snapshot.counts();
         json!({
@@ -76,11 +76,12 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
         })
     });
     let last_hour = last_hour.as_ref().map(|builds| {
-        let users = ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds })| {
-            json!({ "name": name, "builds": builds, "exec_us": exec_us, "call_us": call_us })
+        let users = ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds, calls })| {
+            json!({ "name": name, "builds": builds, "calls": calls, "exec_us": exec_us, "call_us": call_us })
         });
         json!({
             "builds": builds.builds(),
+            "calls": builds.calls(),
             "cache_hits": builds.sum(|totals| totals.hits),
             "cache_misses": builds.sum(ActionTotals::misses),
             "saved_us": builds.sum(|totals| totals.saved_us),
@@ -97,6 +98,7 @@ pub(super) async fn json(State(node): State<Arc<NodeState>>) -> impl IntoRespons
         "node": { "name": node.offer.name, "version": VERSION, "health": state.name() },
         "findings": Vec::from_iter(findings.iter().map(Finding::as_json)),
         "members": node.view().map_or(1, |view| view.members().len()),
+        "machines": machines,
         "work": work,
         "runners": runners,
         "bucket": node.bucket.as_deref().map(bucket_usage),
@@ -116,8 +118,9 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
         Some(builds) => answer(builds),
     };
     let runners = scheduler_snapshot.as_ref().map(RunnerSummary::all).unwrap_or_default();
+    let machines = machines::list(&node, &findings, scheduler_snapshot.as_ref().ok());
     let mut work = vec![scheduler_snapshot.map_or_else(|error| error, |it| work_line(it.counts()))];
-    let known = Vec::from_iter(last_hour.iter().flat_map(|it| &it.listed).map(|(build, _)| build));
+    let known = Vec::from_iter(last_hour.iter().flat_map(|it| &it.listed));
     work.extend(live.iter().map(|action| live_action(action, &known)));
     let mut speed = history(phases);
     let latency = node.bucket.as_ref().and_then(|bucket| bucket.recent_attempts().latency);
@@ -133,7 +136,7 @@ pub(super) async fn page(State(node): State<Arc<NodeState>>) -> String {
         ("Speed", speed),
         ("Users", history(users)),
         ("Cache", cache),
-        ("Version", node.view().map_or_else(|| vec![VERSION.to_owned()], |view| versions(&view))),
+        ("Nodes", machines::table(&machines)),
     ];
     let mut text = String::new();
     for (title, lines) in sections {
@@ -207,15 +210,6 @@ fn members(view: &ClusterView) -> Vec<String> {
     lines
 }
 
-fn versions(view: &ClusterView) -> Vec<String> {
-    let mut counts = BTreeMap::<&str, u64>::new();
-    for member in view.members() {
-        *counts.entry(&member.properties.version).or_default() += 1;
-    }
-    let line = |(version, members)| format!("{version} on {}", plural(members, "member"));
-    counts.into_iter().map(line).collect()
-}
-
 fn live_action(action: &LiveAction, builds: &[&Build]) -> String {
     let name =
         [&action.target, &action.output, &action.action].into_iter().find(|name| !name.is_empty());
@@ -274,6 +268,7 @@ fn phases(builds: &LastHour) -> Vec<String> {
     ];
     let means = phases.map(|(name, us, _)| format!("{name} {}", micros(us / actions)));
     let longest = phases.iter().max_by_key(|(_, us, _)| *us);
+    let longest = longest.filter(|(_, us, _)| us / actions >= NOTABLE_PHASE_US);
     let mut lines = vec![format!(
         "mean of {} in the last hour: {}",
         plural(actions, "action"),
@@ -288,19 +283,21 @@ struct UserUsage {
     exec_us: u64,
     call_us: u64,
     builds: u64,
+    calls: u64,
 }
 
-/// The users whose commands ran longest, each with that time and the number of builds.
+/// The users whose commands ran longest, each with that time and their builds and calls.
 fn ranked_users(builds: &LastHour) -> impl Iterator<Item = (String, UserUsage)> {
     let mut by_user: HashMap<String, UserUsage> = HashMap::new();
-    for (build, counts) in &builds.listed {
+    for build in &builds.listed {
         // A build in a runner may name the sandbox's user, so it counts for the user of its call.
-        let listed = builds.listed.iter().map(|(build, _)| build);
-        let call = (!counts).then(|| find(listed, &build.row.build_id, &build.row.identity));
-        let usage = by_user.entry(user(call.flatten().unwrap_or(build))).or_default();
+        let calls = builds.listed.iter().filter(|it| it.is_call());
+        let call = find(calls, &build.row.build_id, &build.row.identity);
+        let usage = by_user.entry(user(call.unwrap_or(build))).or_default();
         usage.exec_us += build.totals.exec_us;
         usage.call_us += build.totals.call_us;
-        usage.builds += u64::from(*counts);
+        usage.builds += u64::from(!build.is_call());
+        usage.calls += u64::from(build.is_call());
     }
     let mut ranked: Vec<_> = by_user.into_iter().collect();
     ranked.sort_by_key(|(name, it)| (Reverse((it.exec_us + it.call_us, it.builds)), name.clone()));
@@ -308,14 +305,19 @@ fn ranked_users(builds: &LastHour) -> impl Iterator<Item = (String, UserUsage)> 
 }
 
 fn users(builds: &LastHour) -> Vec<String> {
-    let lines = ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds })| {
-        let time = match (exec_us, call_us) {
-            (_, 0) => format!("actions ran for {}", micros(exec_us)),
-            (0, _) => format!("calls ran for {}", micros(call_us)),
-            _ => format!("actions ran for {} and calls for {}", micros(exec_us), micros(call_us)),
-        };
-        format!("{name}: {}, {time}", plural(builds, "build"))
-    });
+    let lines =
+        ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds, calls })| {
+            let counts = [(builds, "build"), (calls, "call")].into_iter().filter(|(it, _)| *it > 0);
+            let counts = Vec::from_iter(counts.map(|(number, noun)| plural(number, noun)));
+            let time = match (exec_us, call_us) {
+                (_, 0) => format!("actions ran for {}", micros(exec_us)),
+                (0, _) => format!("calls ran for {}", micros(call_us)),
+                _ => {
+                    format!("actions ran for {} and calls for {}", micros(exec_us), micros(call_us))
+                }
+            };
+            format!("{name}: {}, {time}", counts.join(" and "))
+        });
     lines.collect()
 }
 

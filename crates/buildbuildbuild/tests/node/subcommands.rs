@@ -86,7 +86,7 @@ async fn the_version_is_the_same_wherever_it_is_shown() {
     let cluster: serde_json::Value = serde_json::from_str(&node.get("/cluster").await.1).unwrap();
     assert_eq!([&cluster["node"]["version"], &cluster["members"][0]["version"]], [VERSION; 2]);
     for (path, before, after) in [
-        ("/status", "Version ", " on 1 member\n"),
+        ("/status", "  ", "  "),
         ("/status.json", "\"version\": \"", "\""),
         ("/metrics", "version=\"", "\""),
         ("/", "version ", "<"),

@@ -294,6 +294,7 @@ impl Read<proto::Offer> for WorkerOffer {
             can_warm: message.can_warm,
             gives_network: message.gives_network,
             process_id: message.process_id,
+            version: message.version,
         })
     }
 }

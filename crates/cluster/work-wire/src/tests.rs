@@ -252,6 +252,7 @@ fn answers_round_trip() {
     let offer = WorkerOffer {
         tools: "0123456789ab".into(),
         sandbox_flags: "--sandbox=none".into(),
+        version: "0.7.0".into(),
         platform: submission().requirement,
         prefetch: 2,
         uptime: Some(Duration::ZERO),

@@ -290,6 +290,7 @@ impl From<WorkerOffer> for proto::Offer {
             can_warm: offer.can_warm,
             gives_network: offer.gives_network,
             process_id: offer.process_id,
+            version: offer.version,
         }
     }
 }

@@ -47,6 +47,8 @@ pub struct WorkerOffer {
     pub can_warm: bool,
     /// A random number that tells two external workers of one name apart. `None` for a member.
     pub process_id: Option<u64>,
+    /// The release of an external worker, which its node fills in. Empty for a member.
+    pub version: String,
 }
 
 /// Whether a worker of this name is external, and so no member of the cluster. Its name is

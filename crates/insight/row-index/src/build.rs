@@ -174,13 +174,15 @@ impl ActionTotals {
 }
 
 impl Build {
+    /// Whether it is a call of `run`. A call is listed among the builds, and never counted as one.
+    pub fn is_call(&self) -> bool {
+        self.row.tool == CALL_TOOL
+    }
+
     /// Fills the columns that follow from the totals.
     fn completed(mut self) -> Self {
         // The events of a call end with its command, and `run` can fail after that.
-        if self.row.tool == CALL_TOOL
-            && self.row.status == BuildStatus::Passed
-            && self.totals.failed > 0
-        {
+        if self.is_call() && self.row.status == BuildStatus::Passed && self.totals.failed > 0 {
             self.row.status = BuildStatus::Failed;
         }
         let Self { row, synthesised: true, totals } = &mut self else { return self };

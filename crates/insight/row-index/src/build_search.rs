@@ -1,7 +1,10 @@
 //! Finds one build by id, or a page of the builds that match a filter, for the web UI and
 //! `bbb-misses`.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{HashMap, HashSet},
+    ops::Range,
+};
 
 use bbb_row_archive::{LookupKey, invocation_of};
 use bbb_rows::{BuildStatus, CALL_TOOL, RowTable, Timestamp, spelling};
@@ -27,9 +30,9 @@ const MAX_BATCHES_READ: usize = 64;
 /// case-sensitive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BuildFilter {
-    /// The whole user name.
+    /// The whole user name. A build that names no user counts for its identity.
     pub user: Option<String>,
-    /// The whole verified identity, such as `token:ci/main`.
+    /// The verified identity, such as `token:ci/main`, or what follows a `:` or `/` in it.
     pub identity: Option<String>,
     /// The branch, with or without a prefix such as `refs/heads/`.
     pub branch: Option<String>,
@@ -39,7 +42,8 @@ pub struct BuildFilter {
     pub repo: Option<String>,
     /// The label of a top-level target, or of the target of any action.
     pub target: Option<String>,
-    /// The command, such as `test`, or the first words of a call's command.
+    /// The first words of the command and its arguments, such as `test` or `test //...`. All calls
+    /// match `run`.
     pub command: Option<String>,
     /// All target patterns, separated by spaces.
     pub pattern: Option<String>,
@@ -54,7 +58,7 @@ pub struct BuildFilter {
     /// The start of the invocation id, or of the random part of an id of Pants. Of several attempts
     /// with one id, the latest matches.
     pub id_prefix: Option<String>,
-    /// A part of the user, host, repository, branch, commit, command, pattern or tool.
+    /// A part of the user, identity, host, repository, branch, commit, command, pattern or tool.
     pub text: Option<String>,
     /// Whether the build is running, or how it ended.
     pub status: Option<BuildStatus>,
@@ -62,6 +66,8 @@ pub struct BuildFilter {
     pub since: Option<Timestamp>,
     /// Builds that started before this time.
     pub until: Option<Timestamp>,
+    /// Builds that ran to their end in this time, which are those that the trends count.
+    pub finished: Option<Range<Timestamp>>,
 }
 
 /// Builds, the latest start first.
@@ -212,14 +218,21 @@ impl WhereClause {
         let repo =
             non_blank(filter.repo.as_deref()).map(|text| spelling::repository(text).into_owned());
         for (value, sql) in [
-            (&filter.user, "user_name = ? COLLATE NOCASE"),
-            (&filter.identity, "identity = ? COLLATE NOCASE"),
+            (
+                &filter.user,
+                "coalesce(nullif(user_name, ''), identity) = ? COLLATE NOCASE
+                    OR instr(?, '/') AND identity = 'token:' || ? COLLATE NOCASE",
+            ),
+            (
+                &filter.identity,
+                "lower(substr(':' || identity, -length(?) - 1)) IN (':' || lower(?), '/' || lower(?))",
+            ),
             (&branch, "branch = ? COLLATE NOCASE"),
             (&repo, "repo = ? COLLATE NOCASE"),
             (
                 &filter.command,
-                "command = ? COLLATE NOCASE OR tool = 'run'
-                    AND instr(lower(command || ' ' || pattern || ' '), lower(?) || ' ') = 1",
+                "command = ? COLLATE NOCASE OR tool = 'run' AND lower(?) IN ('run', 'run --')
+                    OR instr(?, ' ') AND instr(lower(command || ' ' || pattern || ' '), lower(?) || ' ') = 1",
             ),
             (&filter.pattern, "pattern = ? COLLATE NOCASE"),
             (&filter.tool, "tool = ? COLLATE NOCASE"),
@@ -233,7 +246,7 @@ impl WhereClause {
             ),
             (
                 &filter.text,
-                "instr(lower(concat_ws(' ', user_name, host, repo, branch, commit_sha,
+                "instr(lower(concat_ws(' ', user_name, identity, host, repo, branch, commit_sha,
                     tool, command, pattern)), lower(?))",
             ),
         ] {
@@ -254,6 +267,10 @@ impl WhereClause {
             if let Some(Timestamp(time)) = time {
                 conditions.add(sql, time);
             }
+        }
+        if let Some(Range { start, end }) = filter.finished {
+            conditions.add("status IN ('passed', 'failed', 'unknown') AND ts >= ?", start.0);
+            conditions.add("ts < ?", end.0);
         }
         if let Some(cursor) = non_blank(cursor) {
             let ListPosition { started, id } = ListPosition::parse(cursor).ok_or_else(|| {

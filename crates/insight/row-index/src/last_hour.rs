@@ -1,8 +1,6 @@
 //! The builds of the last hour, which the web UI's overview and `status` both count.
 
-use std::collections::HashSet;
-
-use bbb_rows::{BuildStatus, CALL_TOOL, Timestamp};
+use bbb_rows::{BuildStatus, Timestamp};
 
 use crate::{
     ActionTotals, Build, BuildFilter, Result, RowIndex, build::repeated_ids, rollup::HOUR_US,
@@ -11,12 +9,11 @@ use crate::{
 /// The most builds that are read.
 const MAX_BUILDS: usize = 1000;
 
-/// The builds that have started in the last hour.
+/// The builds and calls that have started in the last hour.
 #[derive(Debug)]
 pub struct LastHour {
-    /// The latest first, each with whether it counts as a build. One that a listed call of `run`
-    /// has started does not, because the call stands for it.
-    pub listed: Vec<(Build, bool)>,
+    /// The latest first.
+    pub listed: Vec<Build>,
     /// Whether the hour had more builds than were read.
     pub truncated: bool,
 }
@@ -35,16 +32,7 @@ impl RowIndex {
                 build.totals = self.action_totals(&build.row.invocation).await?;
             }
         }
-        let rows = page.builds.iter().map(|build| &build.row);
-        // Anybody can name a build id, so the identity must be the call's.
-        let calls = rows.clone().filter(|row| row.tool == CALL_TOOL);
-        let calls: HashSet<_> = calls.map(|call| (&call.invocation, &call.identity)).collect();
-        let counts =
-            Vec::from_iter(rows.map(|row| {
-                row.tool == CALL_TOOL || !calls.contains(&(&row.build_id, &row.identity))
-            }));
-        let listed = page.builds.into_iter().zip(counts).collect();
-        Ok(LastHour { listed, truncated: page.next.is_some() })
+        Ok(LastHour { listed: page.builds, truncated: page.next.is_some() })
     }
 }
 
@@ -54,17 +42,22 @@ impl LastHour {
         self.counted().count() as u64
     }
 
-    /// How many of them have failed.
+    /// The number of calls.
+    pub fn calls(&self) -> u64 {
+        self.listed.len() as u64 - self.builds()
+    }
+
+    /// How many builds have failed.
     pub fn failed(&self) -> u64 {
         self.counted().filter(|build| build.row.status == BuildStatus::Failed).count() as u64
     }
 
     /// The sum of a value over the actions of all builds.
     pub fn sum(&self, value: fn(&ActionTotals) -> u64) -> u64 {
-        self.listed.iter().map(|(build, _)| value(&build.totals)).sum()
+        self.listed.iter().map(|build| value(&build.totals)).sum()
     }
 
     fn counted(&self) -> impl Iterator<Item = &Build> {
-        self.listed.iter().filter(|(_, counts)| *counts).map(|(build, _)| build)
+        self.listed.iter().filter(|build| !build.is_call())
     }
 }

@@ -44,7 +44,7 @@ use series::Sums;
 use test_runs::TestRuns;
 
 /// Changes whenever the serialized form of a [`Rollup`] or the meaning of a sum does.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
 
 /// The tables that [`Rollup::apply`] fills.
 pub const SCHEMA: &str = "

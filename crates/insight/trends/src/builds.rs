@@ -27,7 +27,7 @@ pub enum Dimension {
     Branch,
     /// The repository's URL, as the client reported it.
     Repo,
-    /// The name of the user who ran the build.
+    /// The name of the user who ran the build, or else its verified identity.
     User,
     /// `ci` or `local`.
     Role,
@@ -165,7 +165,8 @@ pub(crate) fn scan(
     // The time of a call includes that of the builds of its command, which must count once.
     let without_calls = if purpose == ScanPurpose::Cost { "" } else { "AND tool IS NOT 'run'" };
     let mut select = db.prepare_cached(&format!(
-        "SELECT invocation, command, branch, repo, user_name, pattern, status, wall_us, analysis_us, role {cause_columns}
+        "SELECT invocation, command, branch, repo, coalesce(nullif(user_name, ''), identity), pattern,
+            status, wall_us, analysis_us, role {cause_columns}
          FROM builds WHERE ts >= ?1 AND ts < ?2 {without_calls} ORDER BY ts"
     ))?;
     // Usage is summed by day, so a build that ran across midnight has a part in the day before its

@@ -19,6 +19,9 @@ pub const NEAR_TIMEOUT_PERCENT: u64 = 75;
 pub struct Report {
     /// The days covered.
     pub period: Period,
+    /// The text that the tests' labels contain.
+    #[serde(skip)]
+    pub filter: String,
     /// The number of tests.
     pub tests: u64,
     /// How many of them had a failed run.
@@ -70,7 +73,9 @@ pub struct TestTimes {
     pub mean_us: u64,
     /// The longest run that passed.
     pub longest_us: u64,
-    /// The timeout of the latest run; 0 if not known.
+    /// The time of the pass that came nearest to its own timeout.
+    pub nearest_us: u64,
+    /// That timeout, or without a pass the longest one; 0 if not known.
     pub timeout_us: u64,
     /// Runs that timed out.
     pub timeouts: u64,
@@ -104,7 +109,7 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
         let make = || TestTimes::of(&target, &sum);
         let test = make();
         slowest.offer(test.mean_us, &target, make);
-        let percent_of_timeout = scaled(100, test.longest_us, test.timeout_us);
+        let percent_of_timeout = scaled(100, test.nearest_us, test.timeout_us);
         if percent_of_timeout >= NEAR_TIMEOUT_PERCENT || test.timeouts > 0 {
             near_timeout.offer((percent_of_timeout, test.timeouts), &target, make);
         }
@@ -114,6 +119,7 @@ pub fn report(db: &Connection, period: Period, filter: &str) -> Result<Report> {
     })?;
     Ok(Report {
         period,
+        filter: filter.to_owned(),
         tests,
         failing,
         total: Results::of(&total),
@@ -133,7 +139,7 @@ impl Results {
 
 impl TestTimes {
     fn of(target: &str, totals: &TestTotals) -> Self {
-        let (_, timeout_us) = totals.latest_timeout.0;
+        let (_, nearest_us, timeout_us) = totals.nearest_timeout.0;
         let mut runs = totals.passed;
         runs.merge(&totals.failed);
         Self {
@@ -142,6 +148,7 @@ impl TestTimes {
             total_us: runs.sum,
             mean_us: runs.mean(),
             longest_us: totals.longest_us.0,
+            nearest_us,
             timeout_us,
             timeouts: totals.timeouts,
         }

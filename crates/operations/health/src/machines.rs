@@ -40,8 +40,30 @@ const BEHIND_AFTER: Duration = MAX_CALL_WAIT.saturating_add(Duration::from_mins(
 /// Without a roster, a node that has died is missing from this time on, and until the next.
 const LOST_AFTER: Duration = Duration::from_secs(30);
 const LOST_UNTIL: Duration = Duration::from_hours(1);
+/// A lost node is missing by this time, with or without a roster.
+const REPORTED_WITHIN: Duration = Duration::from_mins(1);
 /// How many findings of one kind the judge tells the others.
 const MAX_PER_KIND: usize = 32;
+
+impl NodeHealth {
+    /// The names of the nodes and listed workers that are gone without having been stopped.
+    pub fn lost_machines(&self) -> BTreeSet<String> {
+        let missing = self.known_findings().into_iter().filter(|it| *it.kind == MACHINE_MISSING);
+        let mut lost = BTreeSet::from_iter(missing.flat_map(|finding| finding.nodes));
+        let Some(view) = self.view() else { return lost };
+        let recent = view.departures().iter().filter(|gone| {
+            !gone.was_expected && gone.at.elapsed().is_ok_and(|age| age < REPORTED_WITHIN)
+        });
+        lost.extend(recent.map(|gone| gone.id.name.to_string()));
+        lost.retain(|name| view.members().iter().all(|member| *member.id.name != **name));
+        lost
+    }
+
+    /// The number of the last run of `deploy` that has reached this node.
+    pub fn last_deploy(&self) -> Option<u64> {
+        self.alerts.borrow().deploy
+    }
+}
 
 /// Reports until the future is dropped.
 pub(super) async fn watch(health: NodeHealth) {

@@ -55,7 +55,7 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     let select = |url: Url, GroupingChoice { key, .. }: GroupingChoice<_>| {
         url.with(key, request.url.get(key).unwrap_or_default())
     };
-    let builds = DIMENSIONS.into_iter().fold(links::builds_of(period), select);
+    let builds = DIMENSIONS.into_iter().fold(links::counted_builds(period.from, period.to), select);
     let page = layout::page(&request, Nav::Trends, period);
     response::send(&request, page, &headlines(&report), &report, || match report.total.builds {
         0 if filtered => html! { (filters(&request)) (layout::no_match("builds")) },
@@ -145,7 +145,8 @@ fn charts(request: &PageRequest, report: &Report, builds: &Url) -> Html {
             request.url.without("days").with("to", Day(day.0 + 13).min(period.to))
         }
     };
-    let builds_of = |day: Day| builds.with("from", day).with("to", period.end_of_step(day));
+    let builds_of =
+        |day: Day| builds.with("finished_from", day).with("finished_to", period.end_of_step(day));
     let sudden_changes =
         || changes(report).filter(|it| it.shape != ChangeShape::Gradual && it.day <= period.to);
     let chart = |title, link: &dyn Fn(Day) -> Url| {

@@ -6,7 +6,6 @@ use bbb_html::chart::{Cell, Chart, HeatMap, Mark, Shade, Unit};
 use bbb_html::format::{NONE, count, micros, percent, plural};
 use bbb_html::{Column, Filters, Nav, Table, Tone, Url, empty, meter, section_with};
 use bbb_row_index::rollup::HOUR_US;
-use bbb_rows::CALL_TOOL;
 use bbb_trends::Period;
 use bbb_trends::capacity::{self, AcceptableWait, Load, Pool, PoolCalls, Report};
 use maud::{Html, html};
@@ -51,7 +50,8 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     })
 }
 
-/// Headlines for the chosen pool, and for the other one that lacks the most slots.
+/// Headlines for the chosen pool, and for the other one that lacks the most slots. Calls that
+/// wait too long come first.
 fn headlines(report: &Report) -> Vec<Headline> {
     let is_chosen = |pool: &&Pool| report.pool.as_ref() == Some(&pool.name);
     let lacking = |pool: &&Pool| pool.load.slots_needed.saturating_sub(pool.load.slots);
@@ -60,7 +60,25 @@ fn headlines(report: &Report) -> Vec<Headline> {
         .iter()
         .filter(|pool| !is_chosen(pool) && lacks_slots(&pool.load, report.wait_us));
     let pools = report.pools.iter().find(is_chosen).into_iter().chain(others.max_by_key(lacking));
-    pools.map(|pool| headline(pool, report.wait_us)).collect()
+    calls_headline(report).into_iter().chain(pools.map(|it| headline(it, report.wait_us))).collect()
+}
+
+fn calls_headline(report: &Report) -> Option<Headline> {
+    let slowest = report.calls.iter().max_by_key(|pool| pool.queue_p95_us)?;
+    let text = pool_subject(&slowest.name).words(format!(
+        " kept calls waiting for more than {}: 95% started within {}.",
+        seconds(report.wait_us.0),
+        micros(slowest.queue_p95_us)
+    ));
+    (slowest.queue_p95_us > report.wait_us.0).then(|| Headline::new("calls_wait", Tone::Warn, text))
+}
+
+fn pool_subject(name: &str) -> Sentence {
+    if name.is_empty() {
+        Sentence::new("The default pool")
+    } else {
+        with_name(Sentence::new("The pool "), name)
+    }
 }
 
 /// Whether actions waited too long, or the pool had slots but fewer than the simulation needed.
@@ -69,11 +87,7 @@ fn lacks_slots(load: &Load, AcceptableWait(wait_us): AcceptableWait) -> bool {
 }
 
 fn headline(Pool { name, load }: &Pool, wait: AcceptableWait) -> Headline {
-    let pool = if name.is_empty() {
-        Sentence::new("The default pool")
-    } else {
-        with_name(Sentence::new("The pool "), name)
-    };
+    let pool = pool_subject(name);
     if load.used_us == 0 {
         let text =
             pool.words(format!(" was asked for {}, and ran none.", plural(load.actions, "action")));
@@ -151,11 +165,10 @@ fn calls(report: &Report) -> Html {
     let mut columns = vec![Column::main("Pool")];
     columns.extend(["Calls", "Median wait", "95th percentile", "Run time"].map(Column::number));
     let mut table = Table::new("Calls of run", columns);
-    let url = links::builds_of(report.period).with("tool", CALL_TOOL);
     for PoolCalls { name, calls, queue_p50_us, queue_p95_us, run_us } in &report.calls {
         table.row(&[
             &cells::clipped(pool_name(name)),
-            &links::number_link(&url, count(*calls)),
+            &count(*calls),
             &micros(*queue_p50_us),
             &micros(*queue_p95_us),
             &cells::hours(*run_us),

@@ -331,7 +331,7 @@ fn groups(
             Grouping::Target => target_actions_url(name, report.period.to),
             Grouping::Mnemonic => links::query(&format!(
                 "SELECT target, count(exit_code) AS runs, sum(exec_us) FROM actions\n\
-                 WHERE outcome = 'executed' AND mnemonic = {}\nGROUP BY target ORDER BY 3 DESC LIMIT 100",
+                 WHERE outcome = 'executed' AND tool != 'run' AND mnemonic = {}\nGROUP BY target ORDER BY 3 DESC LIMIT 100",
                 sql_literal(name)
             )),
             Grouping::Repo | Grouping::User => links::builds_of(report.period).with(key, name),

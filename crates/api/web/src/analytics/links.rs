@@ -16,6 +16,11 @@ pub(super) fn builds_of(period: Period) -> Url {
     builds(period.from, period.to)
 }
 
+/// The builds that the trends count for these days: no calls, and none that was interrupted.
+pub(super) fn counted_builds(from: Day, to: Day) -> Url {
+    urls::build_list().with("kind", "build").with("finished_from", from).with("finished_to", to)
+}
+
 /// A number as a link to the data that it was computed from.
 pub(super) fn number_link(url: &Url, number: impl ToHtml) -> Html {
     html! { a.quiet href=(url) { (number) } }

@@ -56,7 +56,8 @@ pub(super) fn evidence(change: &TimeChange, builds: &Url) -> Html {
         ChangeShape::Step | ChangeShape::Gradual => "What changed".to_owned(),
         ChangeShape::Day => format!("{} beside the week before", change.day.short()),
     };
-    let sides = change.days.map(|[from, to]| builds.with("from", from).with("to", to));
+    let sides =
+        change.days.map(|[from, to]| builds.with("finished_from", from).with("finished_to", to));
     let days = change.days.map(|[from, to]| {
         if from == to { from.short() } else { format!("{} to {}", from.short(), to.short()) }
     });
@@ -216,7 +217,7 @@ fn cause_url(cause: &Cause, change: &TimeChange) -> Option<Url> {
     let name = &cause.name;
     let [[from, _], [_, to]] = change.days;
     let around = |path| Url::new(path).with("days", to.0 + 1 - from.0).with("to", to);
-    let builds = |filter| links::builds(from, to).with(filter, name);
+    let builds = |filter| links::counted_builds(from, to).with(filter, name);
     match cause.kind {
         CauseKind::Node => Some(urls::node(name)),
         CauseKind::Slots | CauseKind::Queue if cause.names_pool => {

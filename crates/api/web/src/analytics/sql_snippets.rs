@@ -16,24 +16,25 @@ pub(super) struct SqlSnippet<T> {
     pub(super) sql: T,
 }
 
-/// Standard SQL, for the query box and for all other tools.
+/// Standard SQL, for the query box and for all other tools. They leave out the calls of `run`, as
+/// the pages do.
 pub(super) const EXAMPLES: &[SqlSnippet<&str>] = &[
     SqlSnippet {
         name: "Slot time by kind",
         sql: "SELECT mnemonic, count(exit_code) AS runs, round(sum(exec_us) / 1e6, 1) AS seconds\n\
-              FROM actions WHERE outcome = 'executed'\n\
+              FROM actions WHERE outcome = 'executed' AND tool != 'run'\n\
               GROUP BY mnemonic ORDER BY seconds DESC LIMIT 20",
     },
     SqlSnippet {
         name: "Peak memory by target",
         sql: "SELECT target, round(max(max_rss_bytes) / 1048576.0) AS mib\n\
-              FROM actions WHERE outcome = 'executed'\n\
+              FROM actions WHERE outcome = 'executed' AND tool != 'run'\n\
               GROUP BY target ORDER BY mib DESC LIMIT 20",
     },
     SqlSnippet {
         name: "Failed builds by branch",
         sql: "SELECT branch, count(DISTINCT invocation) AS failures\n\
-              FROM invocations WHERE status = 'failed'\n\
+              FROM invocations WHERE status = 'failed' AND tool != 'run'\n\
               GROUP BY branch ORDER BY failures DESC LIMIT 20",
     },
 ];

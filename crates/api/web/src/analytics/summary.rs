@@ -131,8 +131,10 @@ fn body(request: &PageRequest, SummaryView { text, report }: &SummaryView) -> Ht
     let mut figures = Figures::new();
     for Comparison { figure, name, now, before, movement } in comparison(report) {
         let url = match figure {
-            WeeklyMetric::Builds => links::builds_of(period),
-            WeeklyMetric::Failed => links::builds_of(period).with("status", "failed"),
+            WeeklyMetric::Builds => links::counted_builds(period.from, period.to),
+            WeeklyMetric::Failed => {
+                links::counted_builds(period.from, period.to).with("status", "failed")
+            }
             WeeklyMetric::Median | WeeklyMetric::P95 => this_week("/trends"),
             WeeklyMetric::HitRate => this_week("/cache"),
             WeeklyMetric::Spending => this_week("/cost"),

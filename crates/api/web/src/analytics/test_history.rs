@@ -4,6 +4,7 @@
 use bbb_html::chart::{Cell, HeatMap, Shade};
 use bbb_html::format::{count, percent, plural};
 use bbb_html::{Column, Figures, Nav, Table, Tone, Url, empty, meter, section_with};
+use bbb_row_index::sql_literal;
 use bbb_trends::test_history::{self, MIN_RUNS, Report, Results, TestTimes};
 use maud::{Html, html};
 
@@ -14,6 +15,7 @@ use super::{layout, parameters};
 use crate::headline::{Headline, Sentence};
 use crate::request::{PageRequest, PageResult};
 
+const DAY_US: i64 = 86_400_000_000;
 const LEGEND: [(Shade, &str); 4] = [
     (Shade::Good, "Passed"),
     (Shade::Faint, "Cached"),
@@ -97,7 +99,7 @@ fn timeout_headline(report: &Report) -> Option<Headline> {
     let text = with_name(Sentence::default(), &test.target).words(match test.timeouts {
         0 => format!(
             " took up to {} of its timeout of {}.",
-            hours(test.longest_us),
+            hours(test.nearest_us),
             hours(test.timeout_us)
         ),
         timeouts => format!(" timed out in {} of {}.", count(timeouts), plural(test.runs, "run")),
@@ -123,18 +125,30 @@ fn history_url(label: &str, report: &Report) -> Url {
 
 fn grid(report: &Report) -> Html {
     let Results { passed, failed, cached } = report.total;
-    let builds = links::builds_of(report.period).with("command", "test");
+    let rows = format!(
+        "FROM tests WHERE ts / {DAY_US} BETWEEN {} AND {} AND instr(lower(target), lower({}))",
+        report.period.from.0,
+        report.period.to.0,
+        sql_literal(&report.filter)
+    );
+    let results = |condition: &str| {
+        let columns = "target, status, invocation, started, duration_us";
+        links::query(&format!("SELECT {columns}\n{rows}\nAND {condition} ORDER BY ts DESC"))
+    };
+    let tests =
+        links::query(&format!("SELECT target, count(*) AS results\n{rows}\nGROUP BY target"));
+    let runs = results("NOT cached AND status IN ('passed', 'flaky', 'failed', 'timeout')");
     let figures = Figures::new()
-        .figure("Tests", number_link(&builds, count(report.tests)), "")
-        .figure("Runs", secondary_number_link(&builds, count(passed + failed)), "")
+        .figure("Tests", number_link(&tests, count(report.tests)), "")
+        .figure("Runs", number_link(&runs, count(passed + failed)), "")
         .figure(
             "Failed runs",
-            number_link(&builds.with("status", "failed"), count(failed)),
+            number_link(&results("NOT cached AND status IN ('failed', 'timeout')"), count(failed)),
             format!("{} of runs", percent(failed, (passed + failed).max(1))),
         )
         .figure(
             "Cached results",
-            secondary_number_link(&builds, count(cached)),
+            number_link(&results("cached"), count(cached)),
             format!("{} of results", percent(cached, (passed + failed + cached).max(1))),
         );
     let mut grid =
@@ -172,19 +186,19 @@ fn near_timeout(report: &Report) -> Html {
     let title = "Tests near their timeout";
     let columns = [
         Column::main("Test"),
-        Column::number("Longest pass"),
-        Column::number("Timeout"),
+        Column::number("Nearest pass"),
+        Column::number("Its timeout"),
         Column::number("Used"),
         Column::number("Timed out"),
     ];
     let mut table = Table::new(title, columns);
     for test in &report.near_timeout {
-        // `longest_us` is 0 if no run passed. Such a test is listed because it timed out.
-        let used_us = if test.longest_us == 0 { test.timeout_us } else { test.longest_us };
+        // `nearest_us` is 0 if no run passed. Such a test is listed because it timed out.
+        let used_us = if test.nearest_us == 0 { test.timeout_us } else { test.nearest_us };
         let used = html! { (percent(used_us, test.timeout_us)) (meter(used_us, test.timeout_us)) };
-        let [longest, timeout] = [test.longest_us, test.timeout_us].map(|us| html! { (hours(us)) });
+        let [nearest, timeout] = [test.nearest_us, test.timeout_us].map(|us| html! { (hours(us)) });
         let url = history_url(&test.target, report);
-        let numbers = [longest, timeout, used, html! { (count(test.timeouts)) }]
+        let numbers = [nearest, timeout, used, html! { (count(test.timeouts)) }]
             .map(|it| secondary_number_link(&url, it));
         cells::add_row(&mut table, cells::target(&test.target), numbers);
     }

@@ -106,8 +106,11 @@ fn new_failures(broken: &[Difference<StatusLabel>], after: &Invocation) -> Optio
         |it: &Difference<StatusLabel>| it.before.is_some_and(|it| it.tone == Tone::Good);
     let text = Sentence::default().name(&first.name).words(if broken.iter().all(has_passed) {
         format!("{subject} passed in the first build and {fail} in the second.")
+    } else if broken.iter().all(|it| it.before.is_none()) {
+        let them = if others.is_empty() { "it" } else { "them" };
+        format!("{subject} {fail} in the second build. The first build did not include {them}.")
     } else {
-        format!("{subject} {fail} in the second build, and did not in the first.")
+        format!("{subject} {fail} in the second build, and passed or had no result in the first.")
     });
     Some(Headline {
         kind: "new_failures",

@@ -20,7 +20,9 @@ use crate::urls;
 const MAX_REPEATED_TESTS: usize = 200;
 /// How far back a build that passed is looked for, and among how many.
 const MAX_AGE_MS: i64 = 30 * 86_400_000;
-const EXAMINED_BUILDS: usize = 20;
+const EXAMINED_BUILDS: usize = 100;
+/// Among how many of the failed test's results that build is looked for.
+const EXAMINED_RESULTS: usize = 1000;
 
 #[derive(Default, Serialize)]
 pub(super) struct NextSteps {
@@ -56,7 +58,7 @@ impl NextSteps {
         Self {
             failed_tests: labels.len() as u64,
             repeat_failed_tests: repeat.flatten(),
-            last_green: last_green(request, build).await,
+            last_green: last_green(request, build, labels.first().copied()).await,
         }
     }
 
@@ -84,14 +86,24 @@ impl NextSteps {
 }
 
 /// Searches the build's branch, then the default branches; without a known branch, the user's own
-/// builds. A visitor who may not see the whole cluster gets `None`.
-async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBuild> {
+/// builds. It must have a result of the `failed_test`. A visitor who may not see the whole cluster
+/// gets `None`.
+async fn last_green(
+    request: &PageRequest,
+    build: &Invocation,
+    failed_test: Option<&String>,
+) -> Option<GreenBuild> {
     if request.is_restricted() || build.summary.command.is_empty() {
         return None;
     }
     let this = &build.summary;
     let origin = &this.origin;
     let time = |ms: i64| Some(Timestamp(ms.saturating_mul(1000)));
+    let mut with_test = BTreeSet::new();
+    if let Some(label) = failed_test {
+        let results = request.site.index.test_history(label, time(this.start_ms), EXAMINED_RESULTS);
+        with_test.extend(results.await.ok()?.into_iter().map(|result| result.invocation));
+    }
     let defaults = DEFAULT_BRANCHES.into_iter().filter(|_| !origin.branch.is_empty());
     for branch in std::iter::once(&*origin.branch).chain(defaults) {
         let filter = BuildFilter {
@@ -112,6 +124,7 @@ async fn last_green(request: &PageRequest, build: &Invocation) -> Option<GreenBu
         let rows = rows.filter(|row| row.repo.is_empty() == origin.repo.is_empty());
         let rows = rows.filter(|row| !row.may_be_another_project(build.events.workspace_folder()));
         let rows = rows.filter(|row| row.branch.is_empty() == branch.is_empty());
+        let rows = rows.filter(|row| failed_test.is_none() || with_test.contains(&row.invocation));
         // The latest build of the same targets, or else the latest of any.
         if let Some(row) = rows.min_by_key(|row| row.pattern != this.pattern) {
             return Some(GreenBuild::new(row, &this.id));

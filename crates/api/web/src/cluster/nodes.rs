@@ -2,7 +2,7 @@
 //! routes also show external workers.
 
 use bbb_html::{
-    Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, format, meter, section, status,
+    Column, Figures, KeyValues, Nav, Page, Table, Tone, Url, empty, format, meter, section, status,
     status_icon,
 };
 use bbb_scheduler::{OperationState, Stage};
@@ -24,9 +24,11 @@ use crate::{
     listings::quiet_link,
     live,
     request::{PageRequest, PageResult},
-    site::{BucketUsage, Finding, NodeSummary},
+    site::{BucketUsage, Finding, NodeSummary, Notice},
     urls,
 };
+
+const LOST: &str = "Lost";
 
 #[derive(Serialize)]
 struct NodeListView {
@@ -47,6 +49,14 @@ struct NodeView {
     calls: Vec<LiveCall>,
 }
 
+#[derive(Serialize)]
+struct LostView<'a> {
+    /// The machine's name.
+    lost: &'a str,
+    #[serde(skip)]
+    findings: Vec<Finding>,
+}
+
 pub(super) async fn list(request: PageRequest) -> PageResult {
     let state = ClusterState::read(&request.site).await;
     let view = NodeListView {
@@ -60,7 +70,7 @@ pub(super) async fn list(request: PageRequest) -> PageResult {
             .page("/nodes")
             .headlines(headline::draw(&request, headlines))
             .headlines(html! { @for notice in notices { (notice) } })
-            .body(table(&state.nodes, &state.findings))
+            .body(table(state, usize::MAX))
             .body(html! {
                 @if !state.external_workers.is_empty() {
                     (section("External workers", external_workers::table(&state.external_workers, &state.findings)))
@@ -84,11 +94,14 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
         live::search(site, |it| !is_call(it) && is_here(it), live::MAX_SEARCHED_ACTIONS),
         calls::list(site, &state, is_here, live::MAX_SEARCHED_ACTIONS)
     );
-    let ClusterState { nodes, external_workers, mut findings, .. } = state;
+    let ClusterState { nodes, external_workers, lost_machines, mut findings, .. } = state;
     findings.retain(|finding| finding.nodes.iter().any(|it| it == name));
     if let Some(worker) = external_workers.into_iter().find(|worker| worker.name == name) {
         let view = WorkerView { worker, findings, actions, calls };
         return request.respond(&view, external_workers::draw);
+    }
+    if lost_machines.iter().any(|lost| lost == name) {
+        return request.respond(&LostView { lost: name, findings }, draw_lost);
     }
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| {
         let detail =
@@ -98,7 +111,9 @@ pub(super) async fn page(request: PageRequest) -> PageResult {
     request.respond(&NodeView { node, findings, actions, calls }, draw)
 }
 
-pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {
+/// The lost machines, and then the members. It has at most `max_rows` of each.
+pub(super) fn table(state: &ClusterState, max_rows: usize) -> Table {
+    let ClusterState { nodes, lost_machines, findings, .. } = state;
     let columns = [
         Column::main("Node"),
         Column::text("Address"),
@@ -107,7 +122,12 @@ pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {
         Column::number("Disk cache"),
     ];
     let mut table = Table::new("Nodes", columns);
-    for node in nodes {
+    for name in lost_machines.iter().take(max_rows) {
+        let name = html! { (status_icon(Tone::Bad, LOST)) a href=(urls::node(name)) { (name) } span.sub { (LOST) } };
+        let unknown = html! { span.muted { (format::NONE) } };
+        table.row(&[&name, &unknown, &unknown, &unknown, &unknown]);
+    }
+    for node in nodes.iter().take(max_rows) {
         let (tone, label) = health(node, findings);
         let name = html! {
             (status_icon(tone, &label)) a href=(urls::node(&node.name)) { (node.name) }
@@ -136,6 +156,15 @@ pub(super) fn table(nodes: &[NodeSummary], findings: &[Finding]) -> Table {
 /// The size of a node's disk cache, linked to the page that says whether it is enough.
 fn cache_size(node: &NodeSummary) -> Html {
     quiet_link(&Url::new("/cache/evictions"), format::bytes(node.cache_bytes))
+}
+
+fn draw_lost(LostView { lost, findings }: &LostView<'_>) -> Page {
+    Page::new(Nav::Cluster, *lost)
+        .crumb("Nodes", &Url::new("/nodes"))
+        .meta(status(Tone::Bad, LOST))
+        .body(html! { div.stack { @for finding in findings { (Notice::from(finding)) } } })
+        .body(empty("This machine does not answer", "Its page returns when it joins again."))
+        .live(true)
 }
 
 fn draw(NodeView { node, findings, actions, calls }: &NodeView) -> Page {

@@ -53,6 +53,7 @@ struct RecentBuilds {
 struct LastHourTotals {
     builds: u64,
     failed: u64,
+    calls: u64,
     cache_hits: u64,
     cache_misses: u64,
     /// Whether the hour had more builds than are counted.
@@ -94,6 +95,7 @@ async fn history(site: &Site) -> Result<RecentBuilds, bbb_row_index::Error> {
     let last_hour = LastHourTotals {
         builds: hour.builds(),
         failed: hour.failed(),
+        calls: hour.calls(),
         cache_hits: hour.sum(|totals| totals.hits),
         cache_misses: hour.sum(ActionTotals::misses),
         truncated: hour.truncated,
@@ -106,7 +108,7 @@ fn draw(view: &OverviewView) -> Page {
     let state = &view.state;
     let is_new = view.calls.is_empty()
         && view.history.as_ref().is_some_and(|history| history.latest.is_empty());
-    let nodes = nodes::table(&state.nodes[..state.nodes.len().min(MAX_ROWS)], &state.findings);
+    let nodes = nodes::table(state, MAX_ROWS);
     let workers = &state.external_workers[..state.external_workers.len().min(MAX_ROWS)];
     state.page("/").headlines(html! { @for notice in &view.attention { (notice) } }).body(html! {
         @if is_new {
@@ -126,12 +128,12 @@ fn draw(view: &OverviewView) -> Page {
             (section_with("External workers", html! { a href="/nodes" { "All workers" } }, external_workers::table(workers, &state.findings)))
         }
         div.stack #setup {
-            @if !is_new { details { summary { "Connect a build" } div.stack { (first_build(view)) } } }
+            @if !is_new { details #connect { summary { "Connect a build" } div.stack { (first_build(view)) } } }
             @if state.nodes.len() == 1 && state.lost_machines.is_empty() {
-                details open[is_new] { summary { "Add more nodes" } div.stack { (more_nodes(view)) } }
+                details #more-nodes open[is_new] { summary { "Add more nodes" } div.stack { (more_nodes(view)) } }
             }
             @if let Some(line) = &view.worker_command {
-                details open[state.work.slots == 0] { summary { "Add a worker" } div.stack { (add_worker(line)) } }
+                details #add-worker open[state.work.slots == 0] { summary { "Add a worker" } div.stack { (add_worker(line)) } }
             }
         }
     })
@@ -163,11 +165,16 @@ fn figures(view: &OverviewView) -> Figures {
     let builds = format::count(hour.builds) + if hour.truncated { "+" } else { "" };
     let failed = format!("{} failed", format::count(hour.failed));
     let lookups = hour.cache_hits + hour.cache_misses;
+    let listed = |kind| urls::build_list().with("kind", kind).with("minutes", 60);
+    if hour.calls > 0 {
+        let calls = quiet_link(&listed("call"), format::count(hour.calls));
+        figures = figures.figure("Calls, last hour", calls, "");
+    }
     figures
         .figure(
             "Builds, last hour",
-            quiet_link(&urls::build_list(), builds),
-            quiet_link(&urls::build_list().with("status", "failed"), failed),
+            quiet_link(&listed("build"), builds),
+            quiet_link(&listed("build").with("status", "failed"), failed),
         )
         .figure(
             "Cache hits, last hour",

@@ -23,7 +23,6 @@ const MAX_ACTION_QUEUES: usize = 100;
 pub(super) struct ClusterState {
     pub(super) nodes: Vec<NodeSummary>,
     /// The names of the machines that the cluster has lost.
-    #[serde(skip)]
     pub(super) lost_machines: Vec<String>,
     pub(super) external_workers: Vec<ExternalWorker>,
     pub(super) runners: Vec<RunnerSummary>,

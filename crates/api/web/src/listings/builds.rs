@@ -90,6 +90,10 @@ impl BuildListEntry {
         entries
     }
 
+    pub(crate) fn is_call(&self) -> bool {
+        self.tool == CALL_TOOL
+    }
+
     /// Such as `1 test failed, 2 tests failed to build`.
     fn failed_tests(&self) -> String {
         let unbuilt = self.tests_failed_to_build;
@@ -102,15 +106,15 @@ impl BuildListEntry {
 
     /// Whether this is a call, and its command has started `build`.
     fn has_started(&self, build: &Self) -> bool {
-        self.tool == CALL_TOOL
-            && build.tool != CALL_TOOL
+        self.is_call()
+            && !build.is_call()
             && (&build.build_id, &build.identity) == (&self.id, &self.identity)
     }
 
     fn title(&self) -> String {
         if self.command.is_empty() {
             format!("{} {}", first_non_empty([&self.tool, "Build"]), format::short(&self.id))
-        } else if self.tool == CALL_TOOL {
+        } else if self.is_call() {
             format::clip(&format!("{CALL_TOOL} -- {} {}", self.command, self.pattern), 90)
         } else {
             format::clip(&format!("{} {}", self.command, self.pattern), 90)
@@ -148,7 +152,7 @@ pub(crate) fn builds_table(builds: &[BuildListEntry]) -> Table {
             }
         };
         let duration = format::millis(build.duration_ms);
-        let (hit_rate, duration) = if build.tool == CALL_TOOL {
+        let (hit_rate, duration) = if build.is_call() {
             (html! { span.muted { (format::NONE) } }, html! { (duration) })
         } else {
             let lookups = build.cache_hits + build.cache_misses;

@@ -34,21 +34,30 @@ mergeable! {
         pub cached: u64,
         /// The longest run that passed.
         pub longest_us: Max<u64>,
-        /// The time of the latest run, and its timeout in microseconds.
-        pub latest_timeout: Max<(i64, u64)>,
+        /// Of the pass that came nearest to its own timeout: that share in millionths, and its time
+        /// and timeout in microseconds. A run that failed has only the timeout.
+        pub nearest_timeout: Max<(u64, u64, u64)>,
     }
 }
 
 impl From<&TestRow> for TestTotals {
     fn from(row: &TestRow) -> Self {
         let run = Tally::one(row.duration_us.min(MAX_DURATION_US));
-        let ran = Self { latest_timeout: Max((row.ts.0, row.timeout_us)), ..Self::default() };
+        let share = run.sum.saturating_mul(1_000_000).checked_div(row.timeout_us).unwrap_or(0);
         match passed(row) {
             None => Self { cached: row.cached.into(), ..Self::default() },
-            Some(true) => Self { passed: run, longest_us: Max(run.sum), ..ran },
-            Some(false) => {
-                Self { failed: run, timeouts: (row.status == TestStatus::Timeout).into(), ..ran }
-            }
+            Some(true) => Self {
+                passed: run,
+                longest_us: Max(run.sum),
+                nearest_timeout: Max((share, run.sum, row.timeout_us)),
+                ..Self::default()
+            },
+            Some(false) => Self {
+                failed: run,
+                timeouts: (row.status == TestStatus::Timeout).into(),
+                nearest_timeout: Max((0, 0, row.timeout_us)),
+                ..Self::default()
+            },
         }
     }
 }
