@@ -1,5 +1,6 @@
 """Nodes and workers that stop gracefully fail no call, and let their CI jobs end."""
 
+import json
 import signal
 import socket
 from contextlib import ExitStack
@@ -7,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from lab.call_pages import ended_calls, page
 from lab.cluster import Cluster
 from lab.node import Node
 from lab.runners import SHORT_HOLD, Checkout, RunningCall, show
@@ -176,6 +178,44 @@ async def test_running_and_queued_calls_outlast_their_leader(cluster: Cluster, w
         (gates / "open").touch()
         for call in [*running, queued]:
             await passes(call)
+
+
+@pytest.mark.warns("NODE_IS_LOST")
+async def test_a_call_that_is_lost_with_the_leader_blames_no_missing_worker(cluster: Cluster, work: Path, gates: Path) -> None:
+    leader, node, _ = await cluster.add_nodes(0, 0, 1, flags=flags(gates))
+    checkout = Checkout(work / "checkout", node.url)
+    with ExitStack() as stack:
+        running = [stack.enter_context(checkout.started(*gated(gates))) for _ in range(2)]
+        assert [await call.line() for call in running] == ["begun\n"] * 2
+        queued = stack.enter_context(checkout.started("true"))
+        await wait_until("the third call is queued", lambda: has_queued(node, 1), 60)
+        leader.kill()
+        assert "the call has no result" in (await queued.end()).stderr
+        (gates / "open").touch()
+        for call in running:
+            await passes(call)
+    await ended_calls(node, 3)
+    assert "worker" not in str(json.loads(await page(node, "/index.json"))["attention"])
+    assert "refused_actions" not in await page(node, "/status.json")
+
+
+@pytest.mark.warns("NODE_IS_LOST")
+async def test_a_call_ends_on_the_pages_although_its_node_is_killed(cluster: Cluster, work: Path, gates: Path) -> None:
+    leader, node = await cluster.add_nodes(1, 0, flags=flags(gates))
+    with Checkout(work / "checkout", node.url).started(*gated(gates, "echo ended; exit 3")) as call:
+        assert await call.line() == "begun\n"
+
+        async def is_listed() -> bool:
+            return bool(json.loads(await page(leader, "/i.json"))["builds"])
+
+        await wait_until("the other node lists the call", is_listed, 60)
+        node.kill()
+        await cluster.start([node])
+        (gates / "open").touch()
+        assert (await call.end()).code == 3
+    [listed] = await ended_calls(leader, 1)
+    assert (listed["status"], listed["exit_code"]) == ("failed", 3) and listed["duration_ms"] > 0
+    assert "ended\n" in await page(leader, f"/i/{listed['id']}/log/target")
 
 
 async def test_a_call_that_starts_during_the_wait_outlasts_the_restart_of_its_node(cluster: Cluster, work: Path, gates: Path) -> None:

@@ -25,6 +25,7 @@ async def test_an_expired_token_says_nothing_about_the_nodes(site: Site) -> None
         await site.tab.shows("^Both nodes are healthy", ".conclusions", reopen=path)
         await site.tab.shows("ci/old .* has expired")
     await site.tab.inspect("nodes")
+    assert "New health finding" in site.nodes[0].log() and "task{" not in site.nodes[0].log()
 
 
 @pytest.mark.warns("NODE_IS_LOST")

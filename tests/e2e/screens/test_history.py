@@ -96,3 +96,5 @@ async def test_an_action_shows_the_output_of_its_own_run(site: Site) -> None:
             await site.tab.open(link)
             shown += " ".join(await site.tab.texts("pre.term"))
         assert re.findall(r"drew \w+", shown) == [line]
+    status = await site.command("status")
+    assert re.search(r"mean of \d actions in the last hour: queue", status) and "more slots would help" not in status, status

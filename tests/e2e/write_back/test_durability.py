@@ -3,6 +3,7 @@
 # mypy: allow-untyped-decorators
 
 import asyncio
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 from lab.cluster import agree
 from lab.loopback import is_listening
 from lab.node import Node
+from lab.runners import Checkout
 from lab.s3_server import Latency
 from lab.tasks import wait_until
 
@@ -82,6 +84,27 @@ async def test_loss_of_one_machine(site: Site, drains_first: bool) -> None:
         if drains_first:
             await site.take_out(writer).stop()
         site.take_out(holder if drains_first else writer).lose()
+        await site.verify()
+    await verify_bucket(site)
+
+
+async def test_loss_of_two_machines_while_one_waits_for_a_call(site: Site, work: Path) -> None:
+    writer, holder, other = await site.add(3, "--worker_slots=1")
+    checkout = Checkout(work / "checkout", writer.url)
+    checkout.environment["BBB_TOKEN"] = writer.headers["x-build-key"]
+    async with site.bucket.refusing_packs():
+        with checkout.started("sh", "-c", "echo begun; sleep infinity") as call:
+            assert await call.line() == "begun\n", await call.end()
+            await site.write(COUNT, writer)
+            writer.signal(signal.SIGTERM)
+
+            def both_have_copies() -> bool:
+                return all(len(list(node.cache.glob("queue/*.result"))) >= COUNT for node in (holder, other))
+
+            await wait_until("the pending writes are on both other nodes", both_have_copies, TIMEOUT_S)
+            await wait_until("the node still waits for the call", lambda: "Waiting up to 60 minutes" in writer.log(), TIMEOUT_S)
+            for node in (writer, holder):
+                site.take_out(node).lose()
         await site.verify()
     await verify_bucket(site)
 

@@ -309,7 +309,7 @@ fn users(builds: &LastHour) -> Vec<String> {
         ranked_users(builds).map(|(name, UserUsage { exec_us, call_us, builds, calls })| {
             let counts = [(builds, "build"), (calls, "call")].into_iter().filter(|(it, _)| *it > 0);
             let counts = Vec::from_iter(counts.map(|(number, noun)| plural(number, noun)));
-            let time = match (exec_us, call_us) {
+            let time = match (exec_us, calls) {
                 (_, 0) => format!("actions ran for {}", micros(exec_us)),
                 (0, _) => format!("calls ran for {}", micros(call_us)),
                 _ => {

@@ -344,10 +344,7 @@ async fn a_revoked_worker_exits_and_its_action_runs_elsewhere() {
     node.administer(&["token", "revoke", "worker/one"]);
     let (code, line) = revoked.exit().await;
     assert_eq!(code, Some(1));
-    assert!(
-        line.ends_with("refuses this worker: the token is not known, or was revoked"),
-        "{line}"
-    );
+    assert!(line.ends_with("refuses this worker: the token was revoked"), "{line}");
     assert_eq!(running.stdout(&node).await.line().await, "begun\n");
     other.signal_action("go");
     assert_eq!(worker_of(&running.response().await), "w@worker/two");

@@ -28,7 +28,7 @@ async fn a_call_is_no_miss_and_fails_with_its_command_or_after_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_hour_counts_a_call_for_the_builds_of_its_command() {
+async fn the_last_hour_counts_calls_apart_from_builds() {
     let rig = Rig::new();
     let now = Timestamp::now();
     let row = |id: &str, tool: &str, identity: &str| InvocationRow {
@@ -40,10 +40,13 @@ async fn the_last_hour_counts_a_call_for_the_builds_of_its_command() {
         ..invocation(id, "ann", 0)
     };
     let inner = InvocationRow { status: BuildStatus::Failed, ..row("inner", "bazel", "ann") };
-    rig.write([row("call", CALL_TOOL, "ann"), inner, row("forged", "bazel", "bob")]).await;
+    rig.write([row("call", CALL_TOOL, "ann"), inner, row("other", "bazel", "bob")]).await;
     rig.write([ActionRow { ts: now, ..action("inner", 1) }]).await;
     let hour = rig.synced().await.last_hour().await.unwrap();
-    assert_eq!((hour.builds(), hour.failed(), hour.sum(|it| it.executed)), (2, 0, 1));
+    assert_eq!(
+        (hour.builds(), hour.calls(), hour.failed(), hour.sum(|it| it.executed)),
+        (2, 1, 1, 1)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -224,6 +224,20 @@ async fn ranks_tests_by_failures_time_and_timeout() {
 }
 
 #[tokio::test]
+async fn each_run_is_compared_with_the_timeout_that_it_had() {
+    let run = |second, duration_s, timeout_s| {
+        let passed = tested("a", "//:test", TestStatus::Passed);
+        let (duration_us, timeout_us) = (duration_s * SECOND, timeout_s * SECOND);
+        AnyRow::from(TestRow { ts: at(second), duration_us, timeout_us, ..passed })
+    };
+    let rows = vec![run(1, 90, 300), run(2, 4, 5), run(3, 1, 5)];
+    let report = query_index(rows, |db, period| test_history::report(db, period, "")).await;
+    let [test] = &report.near_timeout[..] else { panic!("{report:?}") };
+    let times = [test.longest_us, test.nearest_us, test.timeout_us];
+    assert_eq!(times, [90, 4, 5].map(|seconds| seconds * SECOND));
+}
+
+#[tokio::test]
 async fn counts_a_miss_once_and_prices_evictions_in_run_time() {
     let lookup = |outcome| ActionRow { outcome, ..ran("a", "//:x", 0) }.into();
     let evicted = EvictionRow {
