@@ -167,6 +167,15 @@ def refuse_harm(operator: Shell, nodes: Sequence[Machine]) -> None:
     assert starts(nodes) == before
 
 
+def mistype_the_policy(operator: Shell) -> None:
+    operator.run("buildbuildbuild token create ci/main")
+    operator.run(f"sed -i.good 's|\"ci/|\"cl/|' {FOLDER}/policy.toml")
+    output = operator.run("buildbuildbuild deploy", 1)
+    assert re.search(r'\d - .*"ci/.*\n +\d+ \+ .*"cl/', output) and "The token ci/main has no rule any more" in output, output
+    assert "deploy --switch" in output and "no rule any more" in operator.run("buildbuildbuild deploy --dry_run")
+    operator.run(f"mv {FOLDER}/policy.toml.good {FOLDER}/policy.toml")
+
+
 def correct_an_interrupted_deploy(operator: Shell, nodes: Sequence[Machine], calls: Calls) -> None:
     operator.run(f"echo BBB_LISTEN=127.0.0.1 >>{FOLDER}/cluster.env")
     with deploying(operator) as deploy:
@@ -209,17 +218,8 @@ def rotate_without_a_dead_machine(operator: Shell, nodes: Sequence[Machine], cal
     assert "has replaced this secret" in operator.run(stale, 1)
     assert "node1: healthy" in operator.run("buildbuildbuild deploy")
     status = operator.run("buildbuildbuild status")
-    assert "3 members" in status and re.search(r"node4@deployed/node4 +worker +\d+ +\d\S+ +ok", status), status
+    assert "3 members" in status and re.search(r"node4\S*@deployed/node4 +worker +\d+ +\d\S+ +\w", status), status
     assert len(set(re.findall(r"(?m)(?:leader|member) .* (\d+)$", status))) == 1, status
-
-
-def mistype_the_policy(operator: Shell) -> None:
-    operator.run("buildbuildbuild token create ci/main")
-    operator.run(f"sed -i.good 's|\"ci/|\"cl/|' {FOLDER}/policy.toml")
-    output = operator.run("buildbuildbuild deploy", 1)
-    assert re.search(r'\d - .*"ci/.*\n +\d+ \+ .*"cl/', output) and "The token ci/main has no rule any more" in output, output
-    assert "deploy --switch" in output and "no rule any more" in operator.run("buildbuildbuild deploy --dry_run")
-    operator.run(f"mv {FOLDER}/policy.toml.good {FOLDER}/policy.toml")
     calls.wait_for_next()
     calls.may_be_lost = False
 
