@@ -139,10 +139,10 @@ pub struct DeployArgs {
     /// Leave out these machines this time, for example because they are down
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub skip: Vec<ListedMachine>,
-    /// Also replace the cluster key and the administrator's secret
+    /// Also replace the cluster key, the administrator's secret and the signing key
     #[arg(long, conflicts_with_all = ["dry_run"])]
     pub rotate: bool,
-    /// Go on although the clients then need a new CA, name or port
+    /// Go on although the clients then need a new CA, name or port, or a token loses its rule
     #[arg(long)]
     pub switch: bool,
     /// The program to install, such as that of the last release [default: this program]
