@@ -45,7 +45,16 @@ impl Store {
 
     fn open_with(settings: DiskSettings) -> Self {
         let group = TaskGroup::new("disk");
-        Self { disk: Disk::open(settings, &group).unwrap(), group }
+        // A blocking task of a killed store may still hold the folder's lock.
+        let deadline = std::time::Instant::now() + Duration::from_mins(1);
+        loop {
+            match Disk::open(settings.clone(), &group) {
+                Err(crate::OpenError::InUse(_)) if std::time::Instant::now() < deadline => {
+                    std::thread::yield_now();
+                }
+                opened => return Self { disk: opened.unwrap(), group },
+            }
+        }
     }
 
     /// Opens a store without background eviction, so that it can be filled exactly to its limit.

@@ -177,7 +177,8 @@ async fn a_token_whose_object_is_deleted_ends_with_the_listing_after_five_minute
     bucket.delete(&TokenHash::of(&token).object_name().into()).await.unwrap();
     let (lists, gets) = (bucket.received(Op::List), bucket.received(Op::Get));
     sleep(Duration::from_mins(1)).await;
-    assert_eq!((bucket.received(Op::List) - lists, bucket.received(Op::Get) - gets), (0, 12));
+    // These are polls, of which a node's client of the bucket passes on at most every fourth.
+    assert_eq!((bucket.received(Op::List) - lists, bucket.received(Op::Get) - gets), (0, 60));
     tokio::time::advance(Duration::from_mins(4)).await;
     sleep(Duration::from_secs(6)).await;
     assert!(rig.name_of(&token).await.is_err());
