@@ -202,7 +202,7 @@ def rotate_without_a_dead_machine(operator: Shell, nodes: Sequence[Machine], cal
         assert "--skip=node1" in operator.run("buildbuildbuild deploy", 1)
         output = operator.run(printed("docs/how-to/rotate-keys.md#rotate-keys").strip() + " --skip=node1")
         assert output.count("healthy after") == 2 + 3 * 2 and "are new" in output and "The signing key is new" in output
-        warnings = re.findall(r"(?m)^Warning: .*", output)
+        warnings = re.findall(r"(?m)^Warning: .*", re.sub(r"[\d.]", "", output))
         assert len(warnings) == len(set(warnings))
         assert "has skipped node1" in operator.run("buildbuildbuild status")
         calls.may_be_lost = True

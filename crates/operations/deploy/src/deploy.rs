@@ -26,13 +26,14 @@ mod rotation;
 mod session;
 mod worker;
 
-use std::{collections::BTreeSet, path::Path};
+use std::path::Path;
 
 use bbb_client::{CLUSTER_FOLDER, ServerArgs, print};
 use bbb_flags::{DeployArgs, Machine, machine_list::ListedMachine};
 
 use self::{
     binary::Binary,
+    checks::PrintedWarnings,
     folder::Folder,
     node::Node,
     plan::{Plan, Step},
@@ -56,7 +57,7 @@ pub async fn run(args: &DeployArgs, own_machine: &Machine) -> anyhow::Result<()>
     let folder = Folder::open(&args.dir)?;
     let binary = Binary::read(args.binary.as_deref())?;
     let rotation = args.rotate.then(|| Rotation::new(&folder)).transpose()?;
-    let mut printed_warnings = BTreeSet::new();
+    let mut printed_warnings = PrintedWarnings::default();
     deploy(folder, &binary, args, own_machine, &mut printed_warnings).await?;
     let Some(rotation) = rotation else { return Ok(()) };
     let args = &DeployArgs { remove: Vec::new(), ..args.clone() };
@@ -85,7 +86,7 @@ async fn deploy(
     binary: &Binary,
     args: &DeployArgs,
     own_machine: &Machine,
-    printed_warnings: &mut BTreeSet<String>,
+    printed_warnings: &mut PrintedWarnings,
 ) -> anyhow::Result<()> {
     let is_new = folder.machines.0.is_empty();
     args.machines.iter().for_each(|machine| folder.machines.add(machine.clone()));
@@ -106,9 +107,7 @@ async fn deploy(
         anyhow::bail!("a check has failed, so {UNCHANGED}");
     };
     rollout::sort(&mut nodes);
-    for warning in warnings.into_iter().filter(|it| printed_warnings.insert(it.clone())) {
-        print(&format!("Warning: {warning}\n"));
-    }
+    warnings.iter().for_each(|warning| printed_warnings.print_once("", warning));
     print(&describe(&nodes, &removals, &args.skip, &notes));
     if args.dry_run {
         rollout::discard(&nodes).await;

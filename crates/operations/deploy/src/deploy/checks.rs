@@ -22,6 +22,19 @@ const SHOWN_WARNINGS: [&str; 5] = ["settings", "bucket", "clock", "tls", "access
 const CHECKS_OF_A_START: [&str; 7] =
     ["bucket", "clock", "disk", "link", "peers", "ports", "sandbox"];
 
+/// The warnings that one run of `deploy` has printed, without their measurements.
+#[derive(Default)]
+pub(super) struct PrintedWarnings(BTreeSet<String>);
+
+impl PrintedWarnings {
+    /// Prints `warning` after `prefix`, unless an earlier one differs only in its numbers.
+    pub(super) fn print_once(&mut self, prefix: &str, warning: &str) {
+        if self.0.insert(warning.replace(|it: char| it.is_ascii_digit() || it == '.', "")) {
+            print(&format!("Warning: {prefix}{warning}\n"));
+        }
+    }
+}
+
 /// What `doctor` says about a machine.
 struct Examination {
     version: String,

@@ -1,6 +1,6 @@
 //! Changes the machines one at a time, and keeps the nodes' rosters current.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::time::Instant;
 
 use bbb_client::print;
 use bbb_flags::{
@@ -10,7 +10,7 @@ use bbb_flags::{
 use futures::{StreamExt as _, stream};
 
 use super::{
-    checks::{PARALLEL_CHECKS, required_peers},
+    checks::{PARALLEL_CHECKS, PrintedWarnings, required_peers},
     folder::Folder,
     node::Node,
     plan::Step,
@@ -59,12 +59,11 @@ pub(super) fn roster(
     roster
 }
 
-/// Prints the warnings that are not yet among `warnings`, and adds them.
 pub(super) async fn apply(
     folder: &Folder,
     nodes: &mut [Node],
     roster: &mut Roster,
-    warnings: &mut BTreeSet<String>,
+    warnings: &mut PrintedWarnings,
 ) -> anyhow::Result<()> {
     for index in 0..nodes.len() {
         let peers = required_peers(&nodes[index], nodes);
@@ -100,9 +99,7 @@ pub(super) async fn apply(
             Step::Update => format!("{host}: updated; it loads the files within 15 s\n"),
             _ => format!("{host}: healthy after {} s\n", began.elapsed().as_secs()),
         });
-        for warning in new_warnings.into_iter().filter(|warning| warnings.insert(warning.clone())) {
-            print(&format!("Warning: {host}: {warning}\n"));
-        }
+        new_warnings.iter().for_each(|it| warnings.print_once(&format!("{host}: "), it));
     }
     Ok(())
 }
