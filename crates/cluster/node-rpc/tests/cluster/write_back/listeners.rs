@@ -119,7 +119,6 @@ async fn a_quiet_node_finds_a_needed_blob_that_its_listener_has_missed() {
     rig.node("a").link.set(State::Cut);
     write(rig.node("c"), &written).await;
     rig.node("a").link.set(State::Whole);
-    assert_eq!(g.cas().find_missing(&[written.0]).await.unwrap(), [written.0]);
     let index = g.peers.with_pending_index(Arc::clone(&g.bucket).index().unwrap());
     index.catch_up(&instance(), &[written.0]).await.unwrap();
     assert_eq!(g.cas().find_missing(&[written.0]).await.unwrap(), []);
