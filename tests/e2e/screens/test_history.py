@@ -46,10 +46,10 @@ async def test_a_number_opens_as_many_rows(site: Site) -> None:
         await tab.open(f"/trends?by={by}")
         numbers = "td:nth-child(2) > a[href^='/i']"
         groups = list(zip(await tab.texts(numbers), await tab.links(numbers), strict=True))
-        assert sum(int(number) for number, _ in groups) == 5
-        for number, link in groups:
+        assert sum(int(shown) for shown, _ in groups) == 5
+        for shown, link in groups:
             await tab.open(link)
-            assert len(await tab.rows("Builds")) == int(number), link
+            assert len(await tab.rows("Builds")) == int(shown), link
     for typed, rows in [("run", 3), ("test //:passing_test", 2), ("test", 4)]:
         await tab.open("/i")
         await tab.submit("Command", typed)

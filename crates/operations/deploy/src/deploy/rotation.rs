@@ -1,6 +1,6 @@
 //! `deploy --rotate`: the edits of the folder with which the cluster key and the administrator's
-//! secret change under running builds. A deploy follows each. The signing key changes last, when the
-//! holders of the old secrets can no longer read it through a node.
+//! secret change under running builds. A deploy follows each. The signing key changes last, when
+//! the holders of the old secrets can no longer read it through a node.
 //!
 //! It begins once all machines agree with the folder, so they all send with the folder's first key,
 //! also after an interrupted rotation. Therefore it keeps no state.
