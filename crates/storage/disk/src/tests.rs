@@ -49,7 +49,7 @@ impl Store {
         let deadline = std::time::Instant::now() + Duration::from_mins(1);
         loop {
             match Disk::open(settings.clone(), &group) {
-                Err(crate::OpenError::InUse(_)) if std::time::Instant::now() < deadline => {
+                Err(OpenError::InUse(_)) if std::time::Instant::now() < deadline => {
                     std::thread::yield_now();
                 }
                 opened => return Self { disk: opened.unwrap(), group },
