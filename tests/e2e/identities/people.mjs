@@ -29,7 +29,7 @@ const statusWith = async (token) => (await get(`${OTHER_NODE}/metrics`, { header
 
 await check("a person confirms a terminal, sees the pages on every node, and not those for administrators", async () => {
   const page = await signedIn("dev+eng", LINK);
-  await page.getByText("people:dev@example.com").waitFor();
+  await page.getByText("people:dev@example.com").first().waitFor();
   await inspect(page, "terminal");
   await page.getByRole("button", { name: "My terminal shows this code" }).click();
   await page.getByText("The terminal is signed in").first().waitFor();

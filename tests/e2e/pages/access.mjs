@@ -41,8 +41,11 @@ export async function checkAccess(browser, pages, foreignHash) {
     const paths = new Set([build]);
     for (const path of paths) {
       const response = await get(GUARDED + path, { headers });
+      const text = await response.text();
+      const isLeftOut = response.status === 403 && path.includes("/files/") && text.includes("A share link leaves");
+      if (isLeftOut) continue;
       assert.equal(response.status, 200, path);
-      if (!path.includes("?")) linksOf(await response.text()).forEach((next) => next !== "/" && paths.add(next));
+      if (!path.includes("?")) linksOf(text).forEach((next) => next !== "/" && paths.add(next));
     }
     assert.ok(paths.has(`${build}/log`));
   });
